@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-/// A broken rule of [placement](crate::placement).
+/// A broken rule of [placement](crate::placement), or of the transactions across groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// A replica votes under its disk's ID. After it was erased, it returns without its promises, and as an initial
@@ -10,6 +10,9 @@ pub enum Mutant {
     ReplicaIdReused,
     /// A member erases replicas by a table that is not durable yet. After a crash, the older table revives them.
     EraseBeforeDurable,
+    /// Group 0 forgets a commit when the first of its groups has finished it. A group that still has it prepared then
+    /// aborts it.
+    DecisionForgottenEarly,
 }
 
 impl Mutant {
@@ -21,7 +24,8 @@ impl Mutant {
         result
     }
 
-    pub(crate) fn is_injected(self) -> bool {
+    /// Whether this thread is inside [`Self::inject`] of this bug.
+    pub fn is_injected(self) -> bool {
         INJECTED.get() == Some(self)
     }
 }

@@ -2,8 +2,9 @@
 //! process faults. Operators add, promote, remove, move and restart members meanwhile. Clients call random members, and
 //! their history is checked per key with WGL and as a whole against the order of watch events. `SEED` sets the first
 //! seed, `SEEDS` their number, `TRIUNE_SIM_PROTOCOL` the consensus protocol, and `TRIUNE_SIM_STEPS` the steps per seed.
-//! A failure prints the command that replays it. Every fourth seed moves data groups; with `TRIUNE_SIM_PLACED=1` all
-//! do.
+//! A failure prints the command that replays it. Three of four seeds have data groups, and one of these has more members
+//! than replicas; with `TRIUNE_SIM_PLACED=1` most do.
+
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -79,6 +80,9 @@ use crate::world::Workload;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// The steps under faults in a seed of [`Workload::Slots`].
+const SLOT_STEPS: u64 = 4_000;
+
 fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
@@ -116,6 +120,8 @@ fn any_seed_keeps_every_invariant() {
         summary.counters.require(&scripts::SOMETIMES).unwrap();
         summary.counters.require(&world::OF_LISTENERS).unwrap();
         summary.counters.require(&world::OF_ROUNDS).unwrap();
+        summary.counters.require(&world::OF_SIGNALS).unwrap();
+        summary.counters.require(&world::OF_SLOTS).unwrap();
         summary.counters.require(&orders::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&shares::SOMETIMES).unwrap();
@@ -132,6 +138,25 @@ fn any_seed_keeps_every_invariant() {
         summary.counters.require(&world::OF_CORRUPTION).unwrap();
         summary.counters.require(&scripts::RARELY).unwrap();
         summary.counters.require(&world::RARELY_OF_ROUNDS).unwrap();
+    }
+}
+
+#[test]
+fn placed_slots_keep_every_invariant() {
+    let (first, seeds, steps) = (env("SEED", 1), env("SEEDS", 4), env("TRIUNE_SIM_STEPS", SLOT_STEPS));
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let plan = plan("placed_slots_keep_every_invariant", first, seeds);
+    let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Slots));
+    println!("{summary}");
+    assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
+    if seeds >= 1_000 {
+        summary.counters.require(&world::OF_SLOTS).unwrap();
+        summary.counters.require(&world::OF_SLOT_WORKLOAD).unwrap();
+        summary.counters.require(&world::OF_SIGNALS).unwrap();
+        summary.counters.require(&world::OF_ROUNDS).unwrap();
+        summary.counters.require(&redis::SOMETIMES).unwrap();
+        summary.counters.require(&scripts::SOMETIMES).unwrap();
+        summary.counters.require(&spanning::SOMETIMES).unwrap();
     }
 }
 
@@ -211,6 +236,17 @@ fn a_seed_finds_each_injected_bug_of_moves() {
         println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
         assert!(failure.contains("has returned after it was erased") && run(seed).is_ok(), "{failure}");
     }
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_a_decision_is_forgotten_too_early() {
+    let run = |seed| world::run(seed, SLOT_STEPS, Workload::Slots);
+    let fails = |seed| Some((seed, triune_member::Mutant::DecisionForgottenEarly.inject(|| run(seed)).err()?));
+    let (seed, failure) = (1..2_000).find_map(fails).expect("a failure");
+    println!("seed {seed}: {}", failure.lines().next().unwrap());
+    assert!(failure.starts_with("across groups") && run(seed).is_ok(), "{failure}");
 }
 
 #[cfg(feature = "mutants")]

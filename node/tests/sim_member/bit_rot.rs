@@ -10,7 +10,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use triune_consensus::Position;
-use triune_member::format::applied_state::applied_descriptor;
+use triune_member::placement::is_data_group;
 use triune_mq::testing::tables::{RECORDS, TOPICS};
 use triune_mq::testing::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
 use triune_sim::{Counters, Rng};
@@ -86,7 +86,7 @@ impl BitRot {
 
     fn plan(&mut self, nodes: &[Node]) -> Option<Flip> {
         let node = self.rng.index(nodes.len())?;
-        let group = GroupId(self.rng.below(nodes[node].groups.into()) as u32);
+        let group = GroupId(*self.rng.pick(&Vec::from_iter(nodes[node].stores().into_keys()))?);
         // The files of an unfinished snapshot are not the store's yet.
         if nodes[node].files.receiving.contains_key(&group) {
             return None;
@@ -96,7 +96,7 @@ impl BitRot {
         let name = disk.list("mq").unwrap().into_iter().find(|name| name.starts_with(&format!("{topic:06}-")))?;
         let path = format!("mq/{name}");
         let at = self.rng.index(disk.open(&path, OpenMode::Read).unwrap().len().unwrap() as usize)?;
-        Some(Flip { node, group, position: flushed(&store), store, disk, topic, path, at })
+        Some(Flip { node, group, position: nodes[node].flushed(group), store, disk, topic, path, at })
     }
 
     fn repair(&mut self, now: Nanos, nodes: &[Node], counters: &mut Counters) {
@@ -108,8 +108,9 @@ impl BitRot {
                 self.repairers.insert(n, (node.life, Repairer::new(Some(Nanos::from_secs(2)))));
             }
             let (_, repairer) = self.repairers.get_mut(&n).unwrap();
-            let stores: Vec<_> = (0..node.groups).map(|group| node.files.store(GroupId(group)).0).collect();
-            let stores = (0..).zip(stores.iter().map(|store| &**store as &AnySegmentStore)).collect();
+            let stores =
+                Vec::from_iter(node.stores().into_keys().map(|group| (group, node.files.store(GroupId(group)).0)));
+            let stores = stores.iter().map(|(group, store)| (*group, &**store as &AnySegmentStore)).collect();
             let peers: Vec<_> = nodes.iter().filter(|it| !it.gone && it.id != node.id).map(|it| it.id).collect();
             let (mut sent, before) = (repairer.tick(now, &stores, |_| peers.clone()), repairer.stats().repaired);
             for (from, _, message) in arriving.extract_if(.., |(_, to, _)| *to == node.id) {
@@ -135,14 +136,17 @@ impl Flip {
     }
 
     fn has_enough_copies(&self, nodes: &[Node]) -> bool {
-        let copies = nodes.iter().filter(|node| flushed(&node.files.store(self.group).0) >= self.position).count();
+        let has_copy = |node: &&Node| node.flushed(self.group) >= self.position;
+        if is_data_group(self.group) {
+            // A replica that has left the group is about to be erased, and so does not count.
+            let row = nodes[self.node].member.as_ref().and_then(|member| member.placement().rows.get(&self.group));
+            let voters = Vec::from_iter(row.iter().filter(|row| !row.is_moving()).flat_map(|row| row.voters()));
+            return nodes.iter().filter(|node| voters.contains(&node.id)).filter(has_copy).count() >= 3;
+        }
+        let copies = nodes.iter().filter(has_copy).count();
         // The corrupt one, those of a minority, and one that remains.
         copies >= 3.max(2 + (nodes.len() - 1) / 2)
     }
-}
-
-fn flushed(store: &Store) -> Position {
-    applied_descriptor(&*store.view().unwrap()).unwrap().unwrap_or_default().position
 }
 
 fn topic_number(store: &Store, name: &str) -> Option<u64> {

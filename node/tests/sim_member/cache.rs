@@ -35,7 +35,7 @@ use crate::typed::{Reply, StoreQuery as _};
 pub const SOMETIMES: [&str; 9] = [
     "cache job",
     "cache write in group 0",
-    "cache write in another group",
+    "cache write in a data group",
     "cache watch held",
     "cache watch failed",
     "cache script committed",
@@ -100,14 +100,14 @@ struct History {
 }
 
 impl CacheClients {
-    /// Uses group 0 and one random group. The other groups can still quiesce.
-    pub fn new(seed: u64, rng: &Rng, groups: u32) -> Self {
-        let mut rng = rng.fork("cache");
-        let other = rng.below(groups.into()) as u32;
+    /// Uses group 0 and `other`. The remaining groups can still quiesce.
+    pub fn new(seed: u64, rng: &Rng, other: GroupId) -> Self {
+        let rng = rng.fork("cache");
         // A miss sends a read through the log, so most seeds have no fills.
         let uses_fills = seed % 3 == 1;
-        let idle =
-            [0, 0, other, other].map(|group| Client { group: GroupId(group), uses_fills, ..Client::default() }).into();
+        let idle = [GroupId(0), GroupId(0), other, other]
+            .map(|group| Client { group, uses_fills, ..Client::default() })
+            .into();
         Self { rng, idle, open: BTreeMap::new(), histories: BTreeMap::new(), fill_checker: FillChecker::default() }
     }
 
@@ -296,7 +296,7 @@ impl History {
                 counters.hit(if client.group.0 == 0 {
                     "cache write in group 0"
                 } else {
-                    "cache write in another group"
+                    "cache write in a data group"
                 });
                 self.check_write(client, replies).map(|_| Step::Watch)
             }

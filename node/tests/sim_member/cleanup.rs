@@ -24,6 +24,7 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
+use crate::pipeline::RowsByGroup;
 use crate::typed::Reply;
 use crate::worker::{Stop, Worker, op_in};
 
@@ -139,8 +140,8 @@ impl CleanupClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
-        let mut all: Vec<_> = stores.map(read_all).collect();
+    pub fn judge(&self, members: &[RowsByGroup]) -> Result<(), String> {
+        let mut all: Vec<_> = members.iter().map(|rows| read_all(rows[&self.group.0].clone())).collect();
         all.dedup();
         let [(offsets, read)] = &all[..] else { return Err("cleanup: the members differ".into()) };
         let start_max = self.deleted.end.max(self.acknowledged as i64 - RETENTION_MS_MIN);
@@ -188,7 +189,8 @@ impl CleanupClients {
                 return Some(call);
             }
         };
-        Some(Call::write(op).in_group(self.group))
+        let is_for_partition = matches!(op, Op::Produce(_) | Op::DeleteRecords(_));
+        Some(Call::write(op).in_group(if is_for_partition { self.group } else { GroupId(0) }))
     }
 
     /// Runs a cleaner up to its next call, and begins a new visit whenever one ends.

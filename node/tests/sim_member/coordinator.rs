@@ -1,13 +1,13 @@
-//! The coordinator of one `RENAME` across groups 1 and 2. The test plays the groups, for the cases that no checker sees.
+//! The coordinator of one `RENAME` across two data groups. The test plays the groups, for the cases that no checker sees.
 
 use triune_cache::acl::Rules;
+use triune_cache::partition::Routing;
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
+use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Classes, partition};
 use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::Ops;
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, RetryReason, Transaction, Vote};
 
 #[test]
@@ -15,7 +15,7 @@ fn a_client_that_disconnects_releases_its_keys_and_commits_nothing() {
     let (mut coordinator, _) = preparing();
     assert!(coordinator.abandon(), "the groups may hold keys");
     let aborts = calls(step(&mut coordinator, 0, vec![vote(), vote()]));
-    assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1, 2]);
+    assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [2000, 2001]);
     assert!(aborts.iter().all(|call| format!("{:?}", written(call).1).contains("succeeded: None")), "{aborts:?}");
     let end = step(&mut coordinator, 0, vec![Ok(CacheReply::Done); 2]);
     assert!(matches!(end, Next::Done(Err(Error::Rejected(_)))), "{end:?}");
@@ -26,7 +26,7 @@ fn stale_copies_cost_an_attempt_until_the_time_is_up() {
     for seconds in [9, 10] {
         let (mut coordinator, _) = preparing();
         let aborts = calls(step(&mut coordinator, 0, vec![vote(), Err(RetryReason::Stale.into())]));
-        assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1]);
+        assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [2000]);
         match (seconds, step(&mut coordinator, seconds, vec![Ok(CacheReply::Done)])) {
             (9, Next::Pause(_)) => {}
             (10, Next::Done(Err(Error::Rejected(error)))) => assert_eq!(error, RetryReason::Stale.into()),
@@ -48,13 +48,15 @@ fn the_user_needs_the_permissions_for_the_command_and_no_others() {
 /// Returns a coordinator that waits for the votes on these prepares.
 fn preparing() -> (Coordinator, Vec<Call>) {
     let (mut replica, stamp) = (Durable::default(), Stamp { now_ms: 0, seed: 0 });
-    replica.step(partition::Step::Rebalance(3), stamp, ReplyPolicy::Discard);
+
     replica.commit(&Txn::new(vec![], vec![Step::set(8, "c".into(), "v".into(), None)], vec![]), true, stamp).unwrap();
     let mut transaction = Transaction::default();
     transaction.push::<Txn>(Branch::Success, Step::command(8, &["RENAME", "c", "a"].map(Into::into)).unwrap());
     let mut coordinator = Coordinator::new(transaction, Options::default(), 1, true);
     step(&mut coordinator, 0, Vec::new());
-    let slots = CacheReply::Slots(replica.ownership().goal.clone(), Classes::default());
+    let mut routing = Routing::default();
+    routing.layout.map = routing.layout.map.spread(&[0, 2000, 2001].map(GroupId));
+    let slots = CacheReply::Slots(Box::new(routing));
     let copy = |call: Call| match call {
         Call::Read { query, .. } => match query.get::<CacheStore>() {
             Some(Query::Copies(keys)) => Ok(CacheReply::Copies(Box::new(replica.copies(keys.clone())))),

@@ -166,7 +166,7 @@ impl Files {
             triune_member::format::applied_state::applied_descriptor(&*store.view().unwrap()).unwrap().is_some()
         };
         let stores = self.stores.borrow();
-        let data = stores.range(triune_member::placement::FIRST_DATA_GROUP..);
+        let data = stores.range(GroupId(1)..);
         data.filter(|(_, (store, _))| has_rows(store)).map(|(group, _)| *group).collect()
     }
 

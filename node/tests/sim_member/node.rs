@@ -14,7 +14,7 @@ use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::cut::ArchiveMode;
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::system::ClientAddrs;
-use triune_member::testing::{BulkLimits, FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
+use triune_member::testing::{BulkLimits, FirstGroup, FormedMember, Member, MemberConfig, MemberLimits};
 use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
@@ -81,7 +81,7 @@ pub struct Node {
     pub is_state_corrupt: bool,
     /// A fault has corrupted the log on this disk.
     pub is_log_corrupt: bool,
-    pub groups: u32,
+
     /// The data groups that had only a tombstone in the log at the last start.
     pub erased_logs: Vec<GroupId>,
     /// The groups that were quiescent at the last check.
@@ -124,7 +124,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(id: NodeId, name: String, groups: u32, rng: &mut Rng) -> Self {
+    pub fn new(id: NodeId, name: String, rng: &mut Rng) -> Self {
         let skew = Nanos(rng.range(1_000_000, 1_000_000_000_000));
         Self {
             id,
@@ -148,7 +148,6 @@ impl Node {
             older_files: Files::default(),
             is_state_corrupt: false,
             is_log_corrupt: false,
-            groups,
             erased_logs: Vec::new(),
             quiescent_groups: 0,
             life: 0,
@@ -198,10 +197,10 @@ impl Node {
         );
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
         let streams = found.streams.iter().filter(|(id, _)| id.0 != GROUP.0);
-        let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
+        let data_logs = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
         let erased = found.streams.iter().filter(|(_, stream)| is_tombstone(stream.state.as_deref()));
         self.erased_logs = erased.map(|(id, _)| GroupId(id.0)).collect();
-        let stores = self.files.others(self.groups);
+
         let view = self.files.first.view().unwrap();
         let recovered = Recovered {
             applied: applied_descriptor(&*view).unwrap(),
@@ -274,7 +273,7 @@ impl Node {
             limits,
             protocols: protocols(),
             first: FirstGroup { replica, recovered, store: self.files.first.clone() },
-            others: OtherGroups { streams, stores },
+            data_logs,
         };
         let member = Member::recover(config, self.clock.now_at(now));
         self.drained = false;
@@ -353,22 +352,25 @@ impl Node {
         )
     }
 
-    /// The position of group 0's rows.
-    pub fn flushed(&self) -> Option<Position> {
-        applied_descriptor(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
+    /// Whether its member runs a replica of the group.
+    pub fn hosts(&self, group: GroupId) -> bool {
+        self.member.iter().flat_map(Member::views).any(|(hosted, _)| hosted == group)
+    }
+
+    /// The position of a group's rows.
+    pub fn flushed(&self, group: GroupId) -> Position {
+        applied_descriptor(&*self.files.store(group).0.view().unwrap()).unwrap().unwrap_or_default().position
     }
 
     /// The stores of all its groups.
     pub fn stores(&self) -> RowsByGroup {
-        let groups = (0..self.groups).map(GroupId).chain(self.files.data_groups());
+        let groups = [GROUP].into_iter().chain(self.files.data_groups());
         groups.map(|group| (group.0, self.files.store(group).0 as _)).collect()
     }
 
-    /// Whether this disk holds all that its member has applied in the groups other than 0.
-    pub fn has_flushed_others(&self) -> bool {
-        let flushed =
-            |group| applied_descriptor(&*self.files.store(group).0.view().unwrap()).unwrap().unwrap_or_default();
-        self.member.iter().flat_map(Member::groups).all(|(group, position, _)| flushed(group).position == position)
+    /// Whether this disk holds all that its member has applied in the data groups.
+    pub fn has_flushed_data_groups(&self) -> bool {
+        self.member.iter().flat_map(Member::groups).all(|(group, position, _)| self.flushed(group) == position)
     }
 
     pub fn time(&self, now: Nanos) -> Option<Time> {

@@ -2,7 +2,7 @@
 //!
 //! The key-value clients make these calls, so that their own checker can account for the rows.
 //!
-//! An order's topic and consumer group can be in any group. Its event may then appear after its row, and instead:
+//! An order's topic can be in a data group. Its event may then appear after its row, and instead:
 //! 1. No read misses the event once its arrival was reported, or another read has shown it.
 //! 2. The event has the offset that was reported.
 //! 3. A topic has its events in the order of their rows, and its consumer group has the offset of the last.
@@ -16,7 +16,7 @@ use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::{mvcc, store as kv};
 use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Request, RequestError, RequestId};
 use triune_member::store::Query;
-use triune_member::testing::Member;
+
 use triune_mq::{
     Batch, CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq,
     wire,
@@ -191,7 +191,7 @@ impl Orders {
         let mut before_cut = History::new();
         for (order, at) in self.acknowledged.iter().filter(|(_, at)| **at < cut_at) {
             before_cut.answered(*order, *at, true);
-            counters.hit(crate::world::OF_RESTORES[4]);
+            counters.hit(crate::world::OF_RESTORES[3]);
         }
         before_cut.check(&found)
     }
@@ -222,7 +222,7 @@ fn read_topic(read: &mut impl FnMut(GroupId, Query) -> Reply, orders: &[u64]) ->
         let count = events.values().filter(|value| **value == key(order)).count() as u32;
         found.insert(order, Found { row: row.count == 1, cache_entry, events: count });
     }
-    let last = committed.values().last().filter(|order| commits_offset(**order)).map(|order| *order as i64);
+    let last = committed.values().last().map(|order| *order as i64);
     let offset = committed_offset(read, orders[0]);
     if !committed.values().map(|order| key(*order)).eq(events.values().cloned()) || offset != last {
         return Err(format!("the orders {committed:?} have left the events {events:?} and the offset {offset:?}"));
@@ -249,21 +249,11 @@ fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> (BT
 
 /// Reads the offset of an order's consumer group.
 fn committed_offset(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Option<i64> {
-    let layout = read(FIRST_GROUP, mq::Query::Layout.erase());
-    let Reply::Mq(mq::QueueReply::Layout(Some(layout))) = layout else { panic!("unexpected {layout:?}") };
     let request = wire::OffsetFetchRequest { group_id: topic(order), topics: None, ..Default::default() };
-    let reply = read(
-        GroupId(layout.of_name(&topic(order))),
-        mq::Query::ConsumerGroup(consumer_group::Query::Offsets(request).into()).erase(),
-    );
+    let reply = read(FIRST_GROUP, mq::Query::ConsumerGroup(consumer_group::Query::Offsets(request).into()).erase());
     let Reply::Mq(mq::QueueReply::ConsumerGroup(reply)) = reply else { panic!("unexpected {reply:?}") };
     let consumer_group::ConsumerGroupReply::Offsets(topics) = *reply else { panic!("unexpected {reply:?}") };
     Some(topics.first()?.partitions[0].committed_offset)
-}
-
-/// A consumer group from before the queue is spread would keep all later ones in group 0.
-const fn commits_offset(order: u64) -> bool {
-    order >= 16
 }
 
 fn key(order: u64) -> Bytes {
@@ -276,10 +266,10 @@ fn place(order: u64) -> Call {
     let row =
         mvcc::TxnOp { compares: vec![absent], success: vec![mvcc::Request::Put(put).into()], failure: Vec::new() };
     let entry = Txn::new(Vec::new(), vec![Step::set(DB, key(order), key(order), None)], Vec::new());
-    let mut event =
-        triune_mq::Txn { success: vec![Publish::new(&topic(order), key(order)).into()], ..Default::default() };
+
     let offset = CommitOffset { consumer_group: topic(order), topic: topic(order), partition: 0, offset: order as i64 };
-    event.success.extend(commits_offset(order).then(|| offset.into()));
+    let success = vec![Publish::new(&topic(order), key(order)).into(), offset.into()];
+    let event = triune_mq::Txn { success, ..Default::default() };
     Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()])
 }
 
@@ -333,8 +323,7 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
 /// Reads the local state of a member that has the group. Its other effects are dropped, so the simulation must not run
 /// afterwards.
 fn read(nodes: &mut [Node], now: Nanos, group: GroupId, query: Query) -> Reply {
-    let hosts = |node: &&mut Node| node.member.iter().flat_map(Member::views).any(|(other, _)| other == group);
-    let node = nodes.iter_mut().find(hosts).expect("the cluster serves");
+    let node = nodes.iter_mut().find(|node| node.hosts(group)).expect("the cluster serves");
     let (now, member) = (node.local(now), node.member.as_mut().expect("it runs"));
     let (call, mut out) = (Call::Read { group, query, consistency: Consistency::Local }, Vec::new());
     let request = Request::call(RequestId(0), call);

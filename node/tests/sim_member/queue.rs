@@ -13,8 +13,8 @@ use triune_member::api::{Call, Consistency, RequestError, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{
-    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, GroupLayout, NewTopic, Placement,
-    Plan, Publish, QueueError, QuotaChange, QuotaKey, RawRecord, Sequence, Setting, Txn,
+    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan,
+    Publish, QueueError, QuotaChange, QuotaKey, RawRecord, Sequence, Setting, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -40,7 +40,7 @@ pub struct QueueClients {
     idle: Vec<Client>,
     /// Each call's member and client.
     open: BTreeMap<RequestId, (usize, Client)>,
-    layout: Option<GroupLayout>,
+    is_ready: bool,
     /// The topics are created only once the queue has data groups.
     awaits_data: bool,
     has_topic: bool,
@@ -83,7 +83,7 @@ impl QueueClients {
             rng,
             idle,
             open: BTreeMap::new(),
-            layout: None,
+            is_ready: false,
             awaits_data,
             has_topic: false,
             placement: None,
@@ -96,11 +96,8 @@ impl QueueClients {
     /// Lets an idle client call one of the `members`.
     pub fn call(&mut self, id: RequestId, members: &[usize]) -> Option<(usize, Call)> {
         let member = *self.rng.pick(members)?;
-        if let Some(layout) = self.layout
-            && self.transactional.open.is_none()
-            && self.rng.below(2) == 0
-        {
-            return self.transactional.call(id, member, layout, &mut self.rng);
+        if self.is_ready && self.transactional.open.is_none() && self.rng.below(2) == 0 {
+            return self.transactional.call(id, member, &mut self.rng);
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.group_of(client.partition))) {
@@ -115,9 +112,9 @@ impl QueueClients {
         Some((member, call))
     }
 
-    /// Like the API, no client starts before the queue is spread over the groups.
+    /// Whether the queue has the groups that its clients wait for.
     pub const fn is_ready(&self) -> bool {
-        self.layout.is_some()
+        self.is_ready
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -226,9 +223,7 @@ impl QueueClients {
     fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
             QueueReply::Quotas(_) | QueueReply::BrokerSettings(_) => {}
-            QueueReply::Layout(layout) => {
-                self.layout = self.layout.or(layout.filter(|layout| layout.data_count > 0 || !self.awaits_data));
-            }
+            QueueReply::Layout(layout) => self.is_ready |= layout.data_count > 0 || !self.awaits_data,
             QueueReply::Topics(topics) => {
                 self.has_topic = true;
                 self.placement = topics[0].as_ref().ok().map(|topic| topic.placement).or(self.placement);

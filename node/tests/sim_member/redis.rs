@@ -12,6 +12,8 @@
 //! 4. When the faults end, both classes take writes.
 //! 5. A series is a pipeline of transactions and single commands that append letters to a durable key of its own. The
 //!    key then has the letters that were not rejected, once each and in order.
+//!
+//! The keys have the hash tags of the `spanning` clients, whose moves take them from group to group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,10 +122,10 @@ impl RedisClients {
         if let Some(series) = series {
             return series;
         }
-        let db = if in_memory { 1 } else { 9 };
-        let get = format!("GET tokens{db}\r\n");
+        let (db, key) = if in_memory { (1, "{c}tokens") } else { (9, "{b}tokens") };
+        let get = format!("GET {key}\r\n");
         let [begin, end] = if in_burst { ["", ""] } else { ["MULTI\r\n", "EXEC\r\n"] };
-        let commands = token.map_or(get.clone(), |it| format!("{begin}APPEND tokens{db} {it},\r\n{get}{end}"));
+        let commands = token.map_or(get.clone(), |it| format!("{begin}APPEND {key} {it},\r\n{get}{end}"));
         format!("SELECT {db}\r\n{commands}PING\r\n")
     }
 
@@ -172,9 +174,9 @@ fn series(number: u64, letters: &str, rng: &mut Rng) -> String {
     for letter in letters.chars() {
         let is_transaction = letters.len() < 100 && rng.below(4) > 0;
         let [begin, end] = if is_transaction { ["MULTI\r\n", "EXEC\r\n"] } else { ["", ""] };
-        bytes.extend([begin, &format!("APPEND series{number} {letter}\r\n"), end]);
+        bytes.extend([begin, &format!("APPEND {{b}}series{number} {letter}\r\n"), end]);
     }
-    bytes + &format!("GETDEL series{number}\r\nPING\r\n")
+    bytes + &format!("GETDEL {{b}}series{number}\r\nPING\r\n")
 }
 
 fn check_series(letters: &str, lines: &[&str], counters: &mut Counters) -> Result<(), String> {

@@ -12,16 +12,18 @@
 //! 5. Each write adds one element to the lists and one to the sets of the tags. Some also move elements, or the
 //!    counter, from tag to tag, with commands that run on copies. No element is lost or duplicated.
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
+//! 7. If it has a part in the key-value store, it sees the same token there.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_cache::partition::{self, Span};
+use triune_cache::partition::{self, SlotMap, Span};
 use triune_cache::store::Op;
 use triune_cache::txn::{Compare, Step, Test, Txn};
-use triune_member::api::{Call, Header, Reply, RequestError, RequestId, WaitPolicy};
+use triune_kv::mvcc;
+use triune_member::api::{Call, FIRST_GROUP, Header, Reply, RequestError, RequestId, WaitPolicy};
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
@@ -46,7 +48,8 @@ pub const SOMETIMES: [&str; 11] = [
 
 pub struct SpanningClients {
     pub rng: Rng,
-    groups: u32,
+    /// Whether the other clients follow their slots too, and leave the key-value store to these. All slots can then move.
+    is_alone: bool,
     uses_memory: bool,
     last_token: u64,
     moves: usize,
@@ -98,13 +101,12 @@ struct History {
 }
 
 impl SpanningClients {
-    /// Returns `None` for the seeds that leave all slots in group 0.
-    pub fn new(rng: &Rng, groups: u32) -> Option<Self> {
+    pub fn new(rng: &Rng, is_alone: bool) -> Self {
         let mut rng = rng.fork("spanning");
-        (groups > 1 && rng.coin()).then(|| Self {
+        Self {
             uses_memory: rng.coin(),
             rng,
-            groups,
+            is_alone,
             last_token: 0,
             moves: 0,
             drivers: BTreeMap::new(),
@@ -114,7 +116,7 @@ impl SpanningClients {
             written_at: Nanos::ZERO,
             has_read_last: false,
             has_faults: true,
-        })
+        }
     }
 
     /// Returns the highest counter that any call has seen.
@@ -129,18 +131,33 @@ impl SpanningClients {
         Self { history, drivers, calls, gets, has_faults: false, ..self }
     }
 
-    /// The first moves spread the tags, and the later ones are rare.
-    pub fn move_slot(&mut self) -> Option<Call> {
-        let (tag, group) = match self.moves {
-            first @ ..3 => (first, (first as u32 + 1) % self.groups),
-            _ if self.has_faults && self.rng.below(60) == 0 => {
-                (self.rng.below(3) as usize, self.rng.below(self.groups.into()) as u32)
+    /// The first moves spread the tags over the `data_groups`, and the later ones are rare.
+    pub fn move_slots(&mut self, data_groups: &[GroupId]) -> Option<Call> {
+        let any_data_group = *self.rng.pick(data_groups)?;
+        let assign = |tag: &str, group| {
+            let slot = triune_cache::slot(tag.as_bytes());
+            partition::Step::Assign(Span::new(slot..=slot, group))
+        };
+        let spread = |groups: &[GroupId]| partition::Step::SetGoal(SlotMap::default().spread(groups));
+        let step = if self.moves == 0 && self.is_alone && self.rng.coin() {
+            self.moves = TAGS.len() - 1;
+            spread(data_groups)
+        } else if let Some(tag) = TAGS.get(self.moves) {
+            assign(tag, data_groups.get(self.moves).copied().unwrap_or(FIRST_GROUP))
+        } else if self.has_faults && self.rng.below(60) == 0 {
+            let tag = self.rng.pick(&TAGS)?;
+            match self.rng.below(if self.is_alone { 6 } else { 3 }) {
+                0 => assign(tag, FIRST_GROUP),
+                1 | 2 => assign(tag, any_data_group),
+                3 => spread(data_groups),
+                4 => spread(&[any_data_group]),
+                _ => spread(&[FIRST_GROUP]),
             }
-            _ => return None,
+        } else {
+            return None;
         };
         self.moves += 1;
-        let slot = triune_cache::slot(TAGS[tag].as_bytes());
-        Some(Call::write(Op::Step(partition::Step::Assign(Span::new(slot..=slot, GroupId(group))))))
+        Some(Call::write(Op::Step(step)))
     }
 
     /// Begins a transaction, and returns its token. The last one only reads, at all tags.
@@ -156,6 +173,9 @@ impl SpanningClients {
         let expected = (writes && count_min > 0 && self.rng.coin()).then_some(count_min);
         let mut transaction = Transaction::default();
         *transaction.part() = self.part(&tags, writes.then_some(token), expected);
+        if self.is_alone {
+            *transaction.part() = kv_part(writes.then_some(token));
+        }
         let timeout = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
         let options = Options { wait: WaitPolicy { timeout, ..WaitPolicy::default() }, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
@@ -348,6 +368,14 @@ impl SpanningClients {
         let has_written = driver.writes && committed.branch == Branch::Success;
         let seen = Vec::from_iter(text.lines().filter_map(number));
         self.check_replies(token, driver, committed.branch, &seen).map_err(|what| format!("{what}: {text:?}"))?;
+        if let Some(result) = committed.take::<mvcc::TxnOp>() {
+            let mvcc::OpResult::Range(range) = &result.responses[0] else { panic!("unexpected {result:?}") };
+            let writer = range.kvs.first().map_or(0, |kv| str::from_utf8(&kv.value).unwrap().parse().unwrap());
+            if writer != seen[driver.tags] {
+                return Err(format!("the key-value store has the writer {writer}: {text:?}"));
+            }
+            counters.add("commit across groups and stores", has_written.into());
+        }
         self.has_read_last |= driver.is_last;
         if has_written {
             self.written_at = self.written_at.max(driver.began);
@@ -407,6 +435,15 @@ impl History {
     }
 }
 
+/// Reads the last writer's token from the key-value store, and replaces it in the success branch.
+fn kv_part(token: Option<u64>) -> mvcc::TxnOp {
+    let key = Bytes::from("writer");
+    let failure = vec![mvcc::Request::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }).into()];
+    let put = token.map(|token| mvcc::PutOp { key, value: token.to_string().into(), ..Default::default() });
+    let success = failure.iter().cloned().chain(put.map(|put| mvcc::Request::Put(put).into())).collect();
+    mvcc::TxnOp { compares: Vec::new(), success, failure }
+}
+
 /// Whether one member's groups have neither a hold nor a decision. The row with the empty key stays.
 pub fn nothing_remains(groups: &[Arc<dyn OrderedStore>]) -> bool {
     let mut remains = false;
@@ -426,7 +463,7 @@ fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str>
     condition.then_some(()).ok_or(otherwise)
 }
 
-/// No key of the other clients is in these slots. They expect theirs in group 0.
-const TAGS: [&str; 3] = ["a", "b", "c"];
+/// The clients that call the member directly expect their keys in group 0, and have none in these slots.
+pub const TAGS: [&str; 3] = ["a", "b", "c"];
 const DURABLE: u8 = 10;
 const MEMORY: u8 = 2;

@@ -27,9 +27,10 @@ use triune_mq::{
     QueueError, RawRecord, Sequence, Settings,
 };
 use triune_sim::{Counters, Rng};
-use triune_storage::OrderedStore;
+
 use triune_transport::GroupId;
 
+use crate::pipeline::RowsByGroup;
 use crate::typed::{Reply, read_call};
 use crate::worker::{Stop, Worker, op_in};
 
@@ -189,9 +190,9 @@ impl TierClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: impl Iterator<Item = Arc<dyn OrderedStore>>) -> Result<(), String> {
-        for store in stores {
-            let mut queue = Queue::load(store).unwrap();
+    pub fn judge(&self, members: &[RowsByGroup]) -> Result<(), String> {
+        for rows in members {
+            let mut queue = Queue::load(rows[&self.group.0].clone()).unwrap();
             queue.set_bucket(Some(self.bucket.clone()));
             let mut offset = 0;
             while offset < self.acknowledged {
@@ -331,11 +332,12 @@ impl TierClients {
                 let query = OffsetQuery { topic: TOPIC.into(), partition: 0, target: OffsetTarget::EarliestLocal };
                 read_call(Query::Offsets(vec![query]), Consistency::Local)
             }
-            Role::Writer => Call::write(self.producer_id.map_or(Op::InitProducer, |producer_id| {
+            Role::Writer => {
+                let Some(producer_id) = self.producer_id else { return Some(Call::write(Op::InitProducer)) };
                 let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
                 let batch = Batch::build(&[record(self.acknowledged)], Some(sequence));
-                Op::Produce(vec![Append { topic: TOPIC.into(), partition: 0, batch }])
-            })),
+                Call::write(Op::Produce(vec![Append { topic: TOPIC.into(), partition: 0, batch }]))
+            }
             Role::Reader => {
                 read_call(Query::Fetch(fetch(self.rng.below(self.acknowledged as u64 + 1) as i64)), Consistency::Local)
             }

@@ -1,5 +1,5 @@
 //! A Kafka producer that writes each number to two partitions and as a group's offset in one transaction, and the
-//! checker of the result. With several groups, each of these may be in another one than the coordinator.
+//! checker of the result. The partitions may be in data groups, away from the coordinator.
 //!
 //! It retries a request until it gets a response, and often changes members. Its timeout is short, so leaders abort
 //! some of its transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
@@ -24,8 +24,8 @@ use triune_mq::testing::tables;
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, QueueError,
-    RawRecord, Sequence, consumer_group,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, QueueError, RawRecord, Sequence,
+    consumer_group,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -106,7 +106,7 @@ impl TransactionalClient {
     }
 
     /// Returns the producer's next call or a late one, each with its member, or nothing if the request gets stuck.
-    pub fn call(&mut self, id: RequestId, member: usize, layout: GroupLayout, rng: &mut Rng) -> Option<(usize, Call)> {
+    pub fn call(&mut self, id: RequestId, member: usize, rng: &mut Rng) -> Option<(usize, Call)> {
         if self.stuck.first().is_some_and(|(number, ..)| *number < self.number) && rng.below(4) == 0 {
             let (_, (member, connection), call) = self.stuck.remove(0);
             self.late.insert(id);
@@ -118,9 +118,9 @@ impl TransactionalClient {
         if self.connection.is_none() || (self.join.is_none() && rng.below(6) == 0) {
             self.connection = Some((member, Connection::new(id.0, self.progress_of(member))));
         }
-        let (connection, write) = (self.connection.clone()?, self.request(layout));
+        let (connection, write) = (self.connection.clone()?, self.request());
         if self.join.is_none() {
-            self.join = join_before(&write, layout).map(|join| (join.clone(), join.start()));
+            self.join = join_before(&write).map(|join| (join.clone(), join.start()));
         }
         let (call, is_first_try) = match &self.join {
             Some((_, JoinStep::Call(group, ask))) => (ask.call.clone().in_group(*group), false),
@@ -149,7 +149,7 @@ impl TransactionalClient {
         Call::write(connection.stamped(stamp, op, group, &self.progress_of(member), has_hung_up)).in_group(group)
     }
 
-    fn request(&self, layout: GroupLayout) -> Call {
+    fn request(&self) -> Call {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
@@ -173,9 +173,7 @@ impl TransactionalClient {
             Step::End(commit) => (self.producer, Action::End { commit }),
         };
         let op = transaction::Op { transactional_id, producer, v2: self.v2, action };
-        let call = Call::write(Op::Transaction(op.into()));
-        let group = routing::group_of(layout, &call);
-        call.in_group(group)
+        Call::write(Op::Transaction(op.into()))
     }
 
     pub fn answered(
@@ -292,12 +290,12 @@ fn op_of(call: &Call) -> Option<&Op> {
     if let Call::Write { ops: Ops::One(op), .. } = call { op.get() } else { None }
 }
 
-fn join_before(write: &Call, layout: GroupLayout) -> Option<Join> {
+fn join_before(write: &Call) -> Option<Join> {
     match (op_of(write)?, write) {
-        (Op::ProduceAs(sender, appends), Call::Write { group, .. }) if group.0 != layout.of_name(NAME) => {
-            Join::of_appends(layout, *group, sender, appends)
+        (Op::ProduceAs(sender, appends), Call::Write { group, .. }) if group.0 != 0 => {
+            Join::of_appends(*group, sender, appends)
         }
-        (Op::Transaction(op), _) => Join::of_op(layout, op),
+
         _ => None,
     }
 }

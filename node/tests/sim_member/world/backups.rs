@@ -90,7 +90,7 @@ impl Backups {
     }
 
     fn process(&mut self, member: usize, node: &Node) -> &mut SimBackups {
-        let start = || SimBackups::new(node.files.list.clone(), node.groups, Arc::new(MemDisk::new()));
+        let start = || SimBackups::new(node.files.list.clone(), Arc::new(MemDisk::new()));
         self.processes.entry(member).or_insert_with(start)
     }
 

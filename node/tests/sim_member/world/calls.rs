@@ -116,7 +116,7 @@ impl Simulation {
             return Ok(());
         }
         self.plan_client(14, Ev::PipelineClient);
-        // Like the API, no client starts before the queue is spread over the groups.
+
         if !self.queue.is_ready() {
             return Ok(());
         }
@@ -145,14 +145,34 @@ impl Simulation {
         self.shares.answered(id, result, &clocks, &mut self.counters)
     }
 
-    /// Asks any member whether a group commits.
-    pub(super) fn probe(&mut self, group: GroupId) -> Result<(), String> {
-        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let Some(n) = self.rng.pick(&alive).copied() else { return Ok(()) };
-        self.next_request += 1;
-        let id = RequestId(self.next_request);
-        self.probes.insert(id, group);
-        let call = Request::call(id, Call::Probe { group: group.0 });
-        self.input(n, MachineInput::Request(call))
+    /// Asks whether one random group commits, and after the faults whether each does.
+    pub(super) fn probe_groups(&mut self) -> Result<(), String> {
+        if self.stopped {
+            return Ok(());
+        }
+        let mut groups = self.groups();
+        self.rng.shuffle(&mut groups);
+        if !self.quiet {
+            groups.truncate(1);
+        }
+        for group in groups {
+            let hosts = Vec::from_iter((0..self.nodes.len()).filter(|n| self.nodes[*n].hosts(group)));
+            let Some(&n) = self.rng.pick(&hosts) else { continue };
+            self.next_request += 1;
+            let id = RequestId(self.next_request);
+            self.probes.insert(id, group);
+            self.input(n, MachineInput::Request(Request::call(id, Call::Probe { group: group.0 })))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn have_all_groups_committed(&self) -> bool {
+        self.groups().iter().all(|group| self.probed.contains(group))
+    }
+
+    /// Lists group 0 and the data groups.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        let data_groups = self.newest().into_iter().flat_map(|member| member.placement().rows.keys().copied());
+        [GroupId(0)].into_iter().chain(data_groups).collect()
     }
 }

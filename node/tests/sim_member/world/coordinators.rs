@@ -2,7 +2,7 @@
 
 use triune_member::api::{Header, Reply, Request, RequestError, RequestId, WaitPolicy};
 use triune_transport::Nanos;
-use triune_txn::global::Next;
+use triune_txn::global::{Next, is_for_data_group};
 
 use super::{Ev, Simulation};
 
@@ -15,7 +15,8 @@ impl Simulation {
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let Some(&n) = clients.rng.pick(&alive) else { return Ok(()) };
         if !self.stopped {
-            if let Some(call) = clients.move_slot() {
+            let table = self.nodes[n].member.as_ref().expect("it runs").placement();
+            if let Some(call) = clients.move_slots(&Vec::from_iter(table.rows.keys().copied())) {
                 self.call_member(n, call);
                 return Ok(());
             }
@@ -39,10 +40,12 @@ impl Simulation {
                     self.next_request += 1;
                     let id = RequestId(self.next_request);
                     self.spanning.iter_mut().for_each(|clients| clients.called(id, token, place));
-                    self.tell_member(
-                        n,
-                        Request::Call { id, wait: WaitPolicy { timeout, ..WaitPolicy::default() }, call },
-                    );
+                    if is_for_data_group(&call) {
+                        self.forward_call(n, id, call, timeout);
+                    } else {
+                        let wait = WaitPolicy { timeout, ..WaitPolicy::default() };
+                        self.tell_member(n, Request::Call { id, wait, call });
+                    }
                 }
             }
             Some(Next::Pause(time)) => self.events.push(self.now.after(time), Ev::Coordinator(token)),

@@ -136,7 +136,7 @@ fn has_all_state(node: &Node) -> bool {
     let Some(member) = &node.member else { return false };
     let data_groups = member.placement().data_rows().filter(|(_, row)| row.names(node.id)).count();
     let intact = member.views().filter(|(_, view)| view.applied >= view.base.index && view.leader.is_some());
-    intact.count() == node.groups as usize + data_groups
+    intact.count() == 1 + data_groups
 }
 
 fn segments(disk: &SimDisk) -> Vec<String> {

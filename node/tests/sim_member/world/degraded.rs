@@ -10,12 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::{MachineInput, Role, SnapshotOp};
 use triune_kv::store as kv;
-use triune_member::api::{Call, Request, RequestId};
-use triune_member::placement::is_data_group;
+use triune_member::api::{Call, Request, RequestError, RequestId};
+
 use triune_sim::{Fault, NetConfig, Ppm, Topology};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Simulation;
+use crate::typed::Reply;
 
 /// What is wrong with the member.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,7 +30,7 @@ enum Degradation {
 /// What a healthy member must serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
-    /// An entry in this group.
+    /// An entry in this group, for as long as the member has a replica of it.
     Write(u32),
     /// The renewal of a lease, which the leader serves from its own state.
     Renewal,
@@ -52,9 +53,9 @@ impl ServiceChecks {
         self.open.contains_key(&id)
     }
 
-    pub(super) fn answered(&mut self, id: RequestId, now: Nanos, is_ok: bool) {
+    pub(super) fn answered(&mut self, id: RequestId, now: Nanos, result: &Result<Reply, RequestError>) {
         let call = self.open.remove(&id).expect("it was waited for");
-        if is_ok {
+        if matches!(result, Ok(_) | Err(RequestError::NotHosted(_))) {
             self.served_at.insert(call, now);
             self.excused.remove(&call);
         }
@@ -136,16 +137,18 @@ impl Simulation {
     pub(super) fn hosts_all_voters(&self, all: &[usize]) -> bool {
         let is_hosted = |disk: NodeId| all.iter().any(|n| self.nodes[*n].id == disk);
         all.iter().flat_map(|n| &self.nodes[*n].member).all(|member| {
-            let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
             let mut rows = member.placement().rows.values();
-            global.all(|(_, view)| view.config.voters.union(&view.config.outgoing).copied().all(is_hosted))
+            member.view().is_none_or(|view| view.config.voters.union(&view.config.outgoing).copied().all(is_hosted))
                 && rows.all(|row| row.voters().all(is_hosted))
         })
     }
 
     fn services_of(&self, members: impl Iterator<Item = usize>) -> Vec<(usize, Service)> {
-        let services = (0..self.groups).map(Service::Write).chain([Service::Renewal]);
-        members.flat_map(|n| services.clone().map(move |service| (n, service))).collect()
+        let services = |n: usize| {
+            let hosted = self.groups().into_iter().filter(move |group| group.0 == 0 || self.nodes[n].hosts(*group));
+            hosted.map(|group| Service::Write(group.0)).chain([Service::Renewal]).map(move |service| (n, service))
+        };
+        members.flat_map(services).collect()
     }
 
     /// Waits until each member has caught up in each group. One that still needs a snapshot would be a second degraded

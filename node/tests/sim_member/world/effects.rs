@@ -142,7 +142,7 @@ impl Simulation {
             result if self.clients.orders.waits_for(id) => {
                 self.clients.orders.arrived(id, self.now, result, &mut self.counters);
             }
-            result if self.service_checks.waits_for(id) => self.service_checks.answered(id, self.now, result.is_ok()),
+            result if self.service_checks.waits_for(id) => self.service_checks.answered(id, self.now, &result),
             result if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
@@ -245,7 +245,7 @@ impl Simulation {
                     return Err(format!("term {epoch} has a leader while an earlier lease lasts"));
                 }
                 if role == Role::Leader {
-                    self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
+                    self.counters.hit(if group.0 == 0 { "leader" } else { "leader of a data group" });
                     self.shares.leader_elected(group);
                     self.redis.leader_elected(group, n, self.now);
                 }

@@ -9,12 +9,12 @@ use triune_consensus::MachineInput;
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::{Call, Request, RequestId};
-use triune_member::placement::is_data_group;
+
 use triune_member::testing::Member;
 use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, Simulation};
+use super::{Ev, Simulation, Workload};
 use crate::node::Node;
 
 impl Simulation {
@@ -77,7 +77,7 @@ impl Simulation {
         self.net.start(now, self.nodes[n].id, &mut out);
         self.deliveries(out);
         self.start_server(n);
-        if self.is_restored {
+        if self.is_restored || self.workload == Workload::Slots {
             return Ok(());
         }
         let stream = self.nodes[n].stream;
@@ -303,11 +303,10 @@ impl Simulation {
     /// Whether the cluster survives the loss of this disk: no member is removed in this seed, no other disk is missing,
     /// and the voters are at least three under every configuration any member knows of.
     fn may_lose(&self, n: usize) -> bool {
-        if !self.allowed_tasks.changes {
+        if !self.allowed_tasks.changes && self.moves.total == 0 {
             return true;
         }
-        let replicas = self.nodes.iter().flat_map(|node| &node.member).flat_map(Member::views);
-        let mut views = replicas.filter(|(group, _)| !is_data_group(*group)).map(|(_, view)| view);
+        let mut views = self.nodes.iter().flat_map(|node| &node.member).filter_map(Member::view);
         let whole = |node: &Node| (!node.blank || node.added) && !node.is_state_corrupt;
         let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
         !self.allowed_tasks.removes

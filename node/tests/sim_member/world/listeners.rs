@@ -2,7 +2,7 @@
 //!
 //! 1. A subscriber gets each message that was sent after its confirmation and was acknowledged, or is disconnected.
 //! 2. It gets no later message of the same group first.
-//! 3. A planned change of leader disconnects no subscriber and no publisher.
+//! 3. A planned change of leader, or the move of a data group, disconnects no subscriber and no other client.
 //! 4. A member that is partitioned, or whose disk hangs, terminates subscriptions, client-side caches, blocking
 //!    commands and watches that require a leader.
 
@@ -10,11 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, RequestId};
+use triune_member::system::MemberRecord;
 use triune_sim::{Counters, Fault, NetConfig, Ppm, Topology};
 use triune_transport::Nanos;
 
+use super::slots::CLOSED_IN_DOUBT;
 use super::{Ev, Simulation};
 use crate::redis::Socket;
+use crate::spanning::TAGS;
 
 /// Events that must occur over many seeds.
 pub const OF_LISTENERS: [&str; 4] =
@@ -151,6 +154,8 @@ impl Simulation {
         self.let_pass(super::degraded::CALM_FOR)?;
         self.await_all_services(all)?;
         self.transfer_with_subscribers(all)?;
+        self.move_with_subscribers(all)?;
+        self.await_balance()?;
         self.interrupt_one_member(all)?;
         self.net.set_config(network);
         self.sync_mean = sync_mean;
@@ -185,6 +190,44 @@ impl Simulation {
             return Err("a planned change of leader has disconnected a client".into());
         }
         self.counters.add("subscribers kept in a transfer", (!self.groups_led_by(leader).contains(&0)).into());
+        Ok(())
+    }
+
+    /// Moves a data group with slots away from its leader, while all clients run. The cluster must be at rest.
+    pub(super) fn move_with_subscribers(&mut self, all: &[usize]) -> Result<(), String> {
+        let group = self.servers[&all[0]].slots.group_of(self.rng.pick(&TAGS).unwrap());
+        let row = self.newest().and_then(|member| member.placement().rows.get(&group));
+        let Some(voters) = row.filter(|row| !row.is_moving()).map(|row| Vec::from_iter(row.voters())) else {
+            return Ok(());
+        };
+        let leads = |world: &Self, n: usize| world.groups_led_by(n).contains(&group.0);
+        let Some(leader) = all.iter().copied().find(|n| leads(self, *n)) else { return Ok(()) };
+        // The leader stays a voter only if no other member can take its place.
+        let hosts = self.newest().expect("it has the row").members().filter(|it| !it.stays_learner && it.is_started());
+        let mut target = Vec::from_iter(hosts.map(MemberRecord::node));
+        target.sort_by_key(|disk| (*disk == self.nodes[leader].id, !voters.contains(disk)));
+        target.truncate(voters.len());
+
+        let slowdown = std::mem::replace(&mut self.slowdown, 1);
+        for n in all {
+            self.subscribe(*n);
+        }
+        self.await_messages()?;
+        let disconnects = |world: &Self| world.listeners.disconnects + world.counters.of(CLOSED_IN_DOUBT);
+        let before = disconnects(self);
+        self.call_member(leader, Call::MoveGroup { group, target });
+        // The planner may undo the move before it has replaced the leader.
+        let end = self.now.after(Nanos::from_secs(5));
+        while leads(self, leader) && self.now < end {
+            self.turn()?;
+        }
+        self.counters.add("clients kept in the move of a group", (!leads(self, leader)).into());
+        self.let_pass(Nanos::from_millis(500))?;
+        self.await_messages()?;
+        self.slowdown = slowdown;
+        if disconnects(self) > before {
+            return Err(format!("the move of group {group} has disconnected a client"));
+        }
         Ok(())
     }
 
@@ -259,7 +302,8 @@ impl Simulation {
     }
 }
 
-const SCRIPT: &str = "EVAL \"redis.call('PUBLISH', 'news', ARGV[1]) return redis.call('INCR', KEYS[1])\" 1 published";
+const SCRIPT: &str =
+    "EVAL \"redis.call('PUBLISH', 'news', ARGV[1]) return redis.call('INCR', KEYS[1])\" 1 {c}published";
 const PUBLISHERS_MAX: usize = 8;
 /// The documented 3 s, and the time in which an idle group wakes up.
 const TOLD_WITHIN: Nanos = Nanos::from_millis(4_500);

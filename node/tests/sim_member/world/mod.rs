@@ -32,6 +32,8 @@ mod operators;
 mod restored;
 mod rounds;
 mod servers;
+mod signals;
+mod slots;
 mod verdict;
 mod zones;
 
@@ -40,9 +42,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
-use triune_member::api::{Request, RequestId, StoreFile};
+use triune_member::api::{FIRST_GROUP, Request, RequestId, StoreFile};
 use triune_member::cut::ArchiveMode;
-use triune_member::placement::is_data_group;
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::testing::FormedMember;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, NetConfig, Ppm, Rng, SeedRun, Swarm, Trace};
@@ -62,6 +64,9 @@ pub use self::restored::OF_RESTORES;
 use self::rounds::Rounds;
 pub use self::rounds::{OF_ROUNDS, RARELY_OF_ROUNDS};
 use self::servers::{CacheThread, ServerCall};
+pub use self::signals::OF_SIGNALS;
+use self::signals::Signals;
+pub use self::slots::{OF_SLOT_WORKLOAD, OF_SLOTS};
 use self::zones::Zones;
 use crate::bit_rot::BitRot;
 use crate::cache::CacheClients;
@@ -80,15 +85,14 @@ use crate::spanning::SpanningClients;
 use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 47] = [
+pub const SOMETIMES: [&str; 46] = [
     "true crash hint",
     "false crash hint",
     "crash feigned under a lease",
     "order committed",
-    "snapshot of another group",
     "entry half applied",
     "range in chunks",
-    "leader of another group",
+    "leader of a data group",
     "group probed",
     "disk replaced",
     "leader",
@@ -139,7 +143,7 @@ pub const RARELY: [&str; 7] = [
     "outcome unknown",
     "timed out",
     "flush rejected",
-    "flush of the other groups rejected",
+    "flush of the data groups rejected",
     "zone lost among other faults",
     "zone down until its voters count as dead",
 ];
@@ -173,6 +177,9 @@ const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 #[derive(Clone, Copy, PartialEq)]
 pub enum Workload {
     Normal,
+    /// Only the Redis clients and the transactions across groups run, while all slots and the data groups move. The seed ends
+    /// without the scenarios that follow the faults in the others.
+    Slots,
     /// Only the clients with transactions run, and a new cluster then starts from a cut. That is several times as fast.
     Restore,
     /// Like `Restore`, but backups are taken all the time, and the new cluster starts from one of them.
@@ -207,6 +214,7 @@ enum Ev {
     CacheClient,
     RedisClient,
     Listener,
+    Signals,
     ScriptClient,
     SpanningClient,
     Coordinator(u64),
@@ -230,8 +238,8 @@ enum Ev {
 /// What a seed has drawn for its cluster.
 #[derive(Clone, Copy)]
 struct Shape {
+    workload: Workload,
     members: u64,
-    groups: u32,
     data_groups: u32,
     /// The queue's clients begin only when it has data groups.
     awaits_data: bool,
@@ -240,6 +248,7 @@ struct Shape {
 }
 
 struct Simulation {
+    workload: Workload,
     now: Nanos,
     rng: Rng,
     events: EventQueue<Ev>,
@@ -258,6 +267,7 @@ struct Simulation {
     rounds: Rounds,
     redis: RedisClients,
     listeners: Listeners,
+    signals: Signals,
     scripts: ScriptClients,
     /// Set if this seed spreads cache slots over the groups.
     spanning: Option<SpanningClients>,
@@ -282,9 +292,8 @@ struct Simulation {
     /// Each member's watch history, across restarts.
     orders: Vec<Vec<Revision>>,
     digests: BTreeMap<Position, u64>,
-    /// The same for groups other than 0.
+    /// The same for the data groups.
     other_digests: BTreeMap<(GroupId, Position), u64>,
-    groups: u32,
     /// Probes in flight, and the groups that responded to one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
     probed: BTreeSet<GroupId>,
@@ -310,31 +319,32 @@ struct Simulation {
 pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
     let restores = workload.restores();
-    let is_placed = seed % 4 == 3 || (restores && seed % 4 == 1) || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
+    let only_slots = workload == Workload::Slots;
+    // Most of these have more members than a data group has replicas.
+    let is_placed =
+        seed % 4 == 3 || (restores && seed % 4 == 1) || only_slots || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
     let count = match seed % 10 {
+        _ if only_slots => [4, 4, 4, 5, 5, 6][rng.below(6) as usize],
         0 => 1,
         2..8 if is_placed => 4 + seed % 2,
         5 => 5,
         _ => 3,
     };
-    // With one group, every index is a cut.
-    let groups = u32::try_from(rng.range(1 + u64::from(restores && !is_placed), 4)).unwrap_or(1);
-    let swarm = Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500));
     let mut care = rng.fork("care");
-    let changes = care.below(3) > 0 || is_placed;
+    // With one group, every index is a cut.
+    let data_groups = if is_placed || restores || seed % 4 != 1 { care.range(1, 3) as u32 } else { 0 };
+    let swarm =
+        if only_slots { slots::draw_swarm(&mut rng) } else { Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500)) };
+    let changes = care.below(3) > 0 || is_placed || (data_groups > 0 && count > 3);
     let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
-    let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
-    let data_groups = if is_placed { care.range(1, 3) as u32 } else { 0 };
-    let awaits_data = is_placed && care.below(4) > 0;
+    let awaits_data = data_groups > 0 && care.below(4) > 0;
     // The other seeds count on a majority of all members being a majority of the voters.
     let zones = if changes { Zones::draw(&mut care) } else { Zones::default() };
-    let about = format!(
-        "{count} members, {groups} + {data_groups} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}",
-        protocols()
-    );
-    let archiver = Archiver::new(&rng, workload == Workload::Restore);
+    let about =
+        format!("{count} members, {data_groups} data groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}", protocols());
+    let archiver = Archiver::new(&rng, workload == Workload::Restore).filter(|_| !only_slots);
     let backups = workload.takes_backups().then(|| Backups::new(&rng, workload));
-    let shape = Shape { members: count, groups, data_groups, awaits_data, allowed_tasks, zones };
+    let shape = Shape { workload, members: count, data_groups, awaits_data, allowed_tasks, zones };
     let mut world = Simulation::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
     world.archiver = archiver;
     world.backups = backups;
@@ -349,7 +359,10 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     world.clients.has_only_orders = restores;
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
-    let result = world.live(if is_placed { 3 * steps_max } else { steps_max }, workload);
+    let result = match workload {
+        Workload::Slots => world.live_with_slots(steps_max),
+        _ => world.live(if is_placed { 3 * steps_max } else { steps_max }),
+    };
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
         format!("{message}\n{about}\n{}", lines.join("\n"))
@@ -364,16 +377,21 @@ impl Simulation {
     /// Creates a simulation whose members have not started. It begins at the start of `calm`, and its faults at the
     /// end.
     fn new(seed: u64, mut rng: Rng, shape: Shape, swarm: Swarm, calm: Range<Nanos>) -> Self {
-        let Shape { members, groups, data_groups, awaits_data, allowed_tasks, zones } = shape;
+        let Shape { workload, members, data_groups, awaits_data, allowed_tasks, zones } = shape;
         let Range { start: now, end: faults_from } = calm;
         let formed: Vec<FormedMember> = (1..=members)
             .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
             .collect();
         let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
-        let spanning = SpanningClients::new(&rng, groups);
+        let only_slots = workload == Workload::Slots;
+        let moves_slots = data_groups > 0 && (only_slots || rng.fork("slots").below(3) > 0);
+        let spanning = moves_slots.then(|| SpanningClients::new(&rng, only_slots));
+        let last_group = GroupId(FIRST_DATA_GROUP.0 + data_groups.saturating_sub(1));
+        let pinned = if awaits_data { last_group } else { FIRST_GROUP };
         // Any link failure may look like a crash, so partitions and lost frames cause false hints.
         let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
         Self {
+            workload,
             now,
             operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
             allowed_tasks,
@@ -383,14 +401,18 @@ impl Simulation {
             zones,
             tasks: BTreeMap::new(),
             net: Net::new(NetConfig { crash_hints, ..swarm.session_net() }, &rng),
-            nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
+            nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), &mut rng)).collect(),
             // A sync takes 200 µs, or up to 50 ms where slow disks are on.
             sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
             chaos: Chaos::new(swarm, &ids, faults_from, &rng),
             bit_rot: BitRot::new(&rng, !allowed_tasks.removes),
             clients: Clients::new(&rng),
             // These clients ignore slots, which works only in a group that has never had any.
-            cache: CacheClients::new(seed, &rng, if spanning.is_some() { 1 } else { groups }),
+            cache: CacheClients::new(
+                seed,
+                &rng,
+                if moves_slots || data_groups == 0 { FIRST_GROUP } else { last_group },
+            ),
             chain: ChainClient::default(),
             spanning,
             servers: BTreeMap::new(),
@@ -398,10 +420,11 @@ impl Simulation {
             rounds: Rounds::default(),
             redis: RedisClients::default(),
             listeners: Listeners::default(),
+            signals: Signals::new(&rng),
             scripts: ScriptClients::new(&rng),
             queue: QueueClients::new(&rng, awaits_data),
-            cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
-            tier: TierClients::new(&rng, GroupId(groups - 1)),
+            cleanup: CleanupClients::new(&rng, pinned),
+            tier: TierClients::new(&rng, pinned),
             shares: ShareClients::new(&rng),
             delays: DelayClients::new(&rng),
             clocks: ClockChecker::default(),
@@ -414,7 +437,6 @@ impl Simulation {
             next_request: 0,
             digests: BTreeMap::new(),
             other_digests: BTreeMap::new(),
-            groups,
             probes: BTreeMap::new(),
             probed: BTreeSet::new(),
             service_checks: ServiceChecks::default(),
@@ -432,11 +454,11 @@ impl Simulation {
         }
     }
 
-    fn live(&mut self, steps_max: u64, workload: Workload) -> Result<(), String> {
+    fn live(&mut self, steps_max: u64) -> Result<(), String> {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
-        let restores = workload.restores();
+        let restores = self.workload.restores();
         for client in 0..if restores { 2 } else { CLIENTS } {
             self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
         }
@@ -453,6 +475,7 @@ impl Simulation {
                 Ev::CacheClient,
                 Ev::RedisClient,
                 Ev::Listener,
+                Ev::Signals,
                 Ev::ScriptClient,
                 Ev::PipelineClient,
                 Ev::TierClient,
@@ -526,20 +549,21 @@ impl Simulation {
                     self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
                     if let Some(request) = request {
                         match &request {
-                            Request::Snapshot { group: group @ GroupId(1..), state: Some(_), .. } => {
-                                self.counters.add(OF_MOVES[2], is_data_group(*group).into());
+                            Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
                                 self.nodes[n].inputs.0 = Some(self.nodes[n].inputs.1);
-                                self.counters.hit("snapshot of another group")
+                                self.counters.hit(OF_MOVES[2]);
                             }
                             Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
                             Request::FlushRejected(flush) if flush.file == StoreFile::First => {
                                 self.counters.hit("flush rejected")
                             }
-                            Request::FlushRejected(_) => self.counters.hit("flush of the other groups rejected"),
+                            Request::FlushRejected(_) => self.counters.hit("flush of the data groups rejected"),
                             _ => {}
                         }
-                        let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, group, .. }
-                            if !is_data_group(group));
+                        let failed = matches!(
+                            request,
+                            Request::Snapshot { event: SnapshotEvent::Failed { .. }, group: FIRST_GROUP, .. }
+                        );
                         self.input(n, MachineInput::Request(request))?;
                         if failed && self.nodes[n].stores_full {
                             self.input(n, MachineInput::Request(Request::SnapshotRejected(true)))?;
@@ -557,6 +581,7 @@ impl Simulation {
             Ev::CacheClient => self.ask_cache()?,
             Ev::RedisClient => self.ask_redis(),
             Ev::Listener => self.ask_listeners(),
+            Ev::Signals => self.ask_signals()?,
             Ev::ScriptClient => self.ask_scripts(),
             Ev::SpanningClient => self.ask_spanning()?,
             Ev::Coordinator(token) => self.step_coordinator(token)?,
@@ -591,12 +616,7 @@ impl Simulation {
                     self.clocks.observe(self.now, &self.nodes, n, false)?;
                 }
                 (0..self.nodes.len()).try_for_each(|n| self.find_space(n))?;
-                let one = GroupId(u32::try_from(self.rng.below(u64::from(self.groups))).unwrap_or(0));
-                for group in (0..self.groups).map(GroupId) {
-                    if !self.stopped && (self.quiet || group == one) {
-                        self.probe(group)?;
-                    }
-                }
+                self.probe_groups()?;
                 self.events.push(self.now.after(Nanos::from_secs(1)), Ev::Wall);
             }
         }

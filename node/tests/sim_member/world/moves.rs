@@ -67,13 +67,14 @@ impl Moves {
 
 impl Simulation {
     pub(super) fn move_groups(&mut self) -> Result<(), String> {
-        let pause = self.rng.exponential(Nanos::from_millis(250));
+        let has_begun = !self.moves.committed.is_empty();
+        let pause = self.rng.exponential(Nanos::from_millis(if has_begun { 250 } else { 40 }));
         self.events.push(self.now.after(pause), Ev::Mover);
         let running = Vec::from_iter((0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()));
         let Some(&n) = self.rng.pick(&running) else { return Ok(()) };
         let member = self.nodes[n].member.as_ref().expect("it runs");
         let (table, mut disks) = (member.placement(), Vec::from_iter(member.members().map(|it| it.node())));
-        self.moves.total += u32::from(!self.quiet && self.rng.below(60) == 0);
+        self.moves.total += u32::from(has_begun && !self.quiet && self.rng.below(60) == 0);
         let rows = Vec::from_iter(&table.rows);
         let (call, event) = match self.rng.pick(&rows) {
             _ if table.data_groups() < self.moves.total => {

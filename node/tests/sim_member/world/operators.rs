@@ -6,7 +6,7 @@ use triune_member::system::MemberRecord;
 use triune_member::testing::Member;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, LOOK_EVERY, Simulation};
+use super::{Ev, LOOK_EVERY, Simulation, Workload};
 use crate::node::Node;
 use crate::operator::{self, ClusterView, Operator, RestartStep, Task, TaskResult};
 use crate::typed::Reply;
@@ -107,7 +107,7 @@ impl Simulation {
     /// Sets up the process of an added member after a delay.
     fn arrive(&mut self, name: String, addr: String) {
         let id = NodeId(1_000 + self.rng.below(1 << 30));
-        let mut node = Node::new(id, name, self.groups, &mut self.rng);
+        let mut node = Node::new(id, name, &mut self.rng);
         node.archive = self.nodes[0].archive;
         (node.blank, node.late, node.added, node.addr) = (true, true, true, addr);
         self.zones.configure(self.nodes.len(), &mut node);
@@ -141,7 +141,13 @@ impl Simulation {
                 }
             }
             RestartStep::Returns { n, since } => {
-                let answers = self.nodes[n].answered_at.is_some_and(|at| at >= since);
+                let answers = match self.workload {
+                    // It has no client of the key-value store.
+                    Workload::Slots => {
+                        self.nodes[n].member.as_ref().and_then(Member::view).is_some_and(|it| it.leader.is_some())
+                    }
+                    _ => self.nodes[n].answered_at.is_some_and(|at| at >= since),
+                };
                 if answers || self.nodes[n].gone || self.nodes[n].blank { RestartStep::Begin } else { step }
             }
         };

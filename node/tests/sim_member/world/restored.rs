@@ -9,6 +9,7 @@ use std::io::Cursor;
 
 use triune_consensus::Configuration;
 use triune_member::BoxError;
+use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::{Archive, Manifest, Restorer};
 use triune_member::recovery::backup::BackupFile;
@@ -16,7 +17,7 @@ use triune_member::recovery::restore::Origin;
 use triune_member::system::initial_placement::{self, RestoreScope, Share};
 use triune_member::testing::{attach, initial_configuration};
 use triune_sim::{FaultClass, Swarm};
-use triune_transport::{GroupId, Nanos, NodeId};
+use triune_transport::{Nanos, NodeId};
 
 use super::backups::FREEZE_MS_MAX;
 use super::zones::Zones;
@@ -27,8 +28,7 @@ use crate::orders::JUMP_MIN;
 use crate::typed::WithKv as _;
 
 /// Events that must occur over many seeds.
-pub const OF_RESTORES: [&str; 7] = [
-    "restored with data groups",
+pub const OF_RESTORES: [&str; 6] = [
     "restored with a transaction in progress",
     "restored with a commit across groups",
     "restored with a Kafka transaction",
@@ -108,10 +108,10 @@ impl Simulation {
         }
 
         self.steps += new.steps;
-        self.counters.add(OF_RESTORES[0], (!source.origin().data_groups.is_empty()).into());
-        self.counters.add(OF_RESTORES[1], new.counters.of(OF_RESTORES[1]));
-        self.counters.add(OF_RESTORES[2], (acknowledged.count > 0).into());
-        self.counters.add(OF_RESTORES[3], (acknowledged.kafka_commits > 0).into());
+
+        self.counters.add(OF_RESTORES[0], new.counters.of(OF_RESTORES[0]));
+        self.counters.add(OF_RESTORES[1], (acknowledged.count > 0).into());
+        self.counters.add(OF_RESTORES[2], (acknowledged.kafka_commits > 0).into());
         self.judge_replay()
     }
 
@@ -134,7 +134,7 @@ impl Simulation {
         let mut rng = self.rng.fork("successor");
         let shape = Shape {
             members: *rng.pick(&[1, 1, 3, 4]).expect("there are four"),
-            groups: source.origin().groups,
+            workload: self.workload,
             data_groups: 0,
             awaits_data: false,
             allowed_tasks: AllowedTasks { changes: false, removes: false },
@@ -164,7 +164,7 @@ impl Simulation {
         }
         let stores = Vec::from_iter(self.group_rows().swap_remove(0).into_values());
         let has_ended = crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores);
-        self.counters.add(OF_RESTORES[1], (!has_ended).into());
+        self.counters.add(OF_RESTORES[0], (!has_ended).into());
         Ok(())
     }
 
@@ -199,14 +199,11 @@ impl Simulation {
 
 /// Detaches an initial member's rows from the old cluster, and attaches them to the new one.
 fn found(files: &Files, origin: &Origin, share: Share, initial_members: &[NodeId]) {
-    let global = (0..origin.groups).map(GroupId);
-    for group in global.clone().chain(origin.data_groups.iter().copied().filter(|group| share.has(*group))) {
+    for group in [FIRST_GROUP].into_iter().chain(origin.data_groups.iter().copied().filter(|group| share.has(*group))) {
         origin.detach(group, &*files.store(group).0, Rewind::default()).unwrap();
     }
-    for group in global {
-        attach(&*files.store(group).0, Configuration::of(initial_members.iter().copied())).unwrap();
-    }
-    let table = initial_placement::place(&*files.first, initial_members, origin.groups).unwrap();
+    attach(&*files.first, Configuration::of(initial_members.iter().copied())).unwrap();
+    let table = initial_placement::place(&*files.first, initial_members).unwrap();
     for (group, row) in table.data_rows().filter(|(group, _)| share.has(*group)) {
         attach(&*files.store(group).0, initial_configuration(row)).unwrap();
     }

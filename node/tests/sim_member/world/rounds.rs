@@ -123,7 +123,7 @@ impl Simulation {
             Wait::Time(span) => self.events.push(self.now.after(span), Ev::Round(number)),
             Wait::Durable(group, request) => {
                 let (durable, call) = self.durable_call(n, group, *request);
-                let id = self.call_member(n, call);
+                let id = self.call_member_with(n, call, durable.wait);
                 self.rounds.calls.insert(id, (number, durable));
             }
             Wait::End(input) => {
@@ -142,7 +142,7 @@ impl Simulation {
                 self.plan_round(number);
             }
             Continue(call) => {
-                let id = self.call_member(n, call);
+                let id = self.call_member_with(n, call, durable.wait);
                 self.rounds.calls.insert(id, (number, durable));
             }
         }
@@ -219,7 +219,7 @@ impl Host {
 
 impl Clock for Host {
     fn read(&self) -> Reading {
-        self.time
+        self.time.clone()
     }
 }
 

@@ -1,17 +1,18 @@
 //! Runs the cache's Redis server on each member, as the cache's thread does: a little after the member, and never while
 //! the process is paused.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow::{Break, Continue};
 
 use triune_cache::testing::hosting::{self, DurableCall, SERVICE};
 use triune_cache::testing::server::{
-    Client, Clock, ConnectionId, DurableRequest, Effect, Flow, Input, Lease, Reading, Server, Settings,
+    Client, Clock, ConnectionId, DurableRequest, Effect, Flow, Input, Lease, Reading, Server, Settings, TxnCall,
 };
 use triune_consensus::{MachineEffect, MachineInput};
-use triune_member::api::{Call, Output, Reply, Request, RequestError, RequestId};
+use triune_member::api::{Call, Header, Output, Reply, Request, RequestError, RequestId, WaitPolicy};
 use triune_transport::{GroupId, Nanos};
 
+use super::slots::{CLOSED_IN_DOUBT, SlotView};
 use super::{Ev, Simulation};
 use crate::redis::{RedisClients, Socket};
 use crate::spanning::SpanningClients;
@@ -21,11 +22,15 @@ pub(super) struct CacheThread {
     server: Server,
     inbox: VecDeque<Message>,
     runs_at: Option<Nanos>,
+    /// The coordinators' calls to data groups, by the server's number for them.
+    forwarded: BTreeMap<u64, RequestId>,
+    pub(super) slots: SlotView,
 }
 
 enum Message {
     Input(Box<Input>),
     Bytes(ConnectionId, String),
+    Call(RequestId, Box<Call>, Option<Nanos>),
 }
 
 /// A durable request that a member works on: the member, the server's number for it, and its state.
@@ -35,7 +40,7 @@ pub(super) struct Now(Reading);
 
 impl Clock for Now {
     fn read(&self) -> Reading {
-        self.0
+        self.0.clone()
     }
 }
 
@@ -44,7 +49,7 @@ impl Simulation {
         let settings = Settings {
             node: self.nodes[n].id,
             seed: self.rng.below(u64::MAX),
-            groups: self.groups,
+            keyspace_events: if self.signals.has_notifications { "K$" } else { "" }.parse().unwrap(),
             classes: Some("0-7".parse().unwrap()),
             near_cache_ttl: Nanos::from_millis(50),
             // No client expects `BUSY`, which a pause of the process in the middle of a script would cause.
@@ -53,7 +58,8 @@ impl Simulation {
             ..Settings::default()
         };
         let server = Server::new(settings, &self.reading(n));
-        self.servers.insert(n, CacheThread { server, inbox: VecDeque::new(), runs_at: None });
+        let (inbox, forwarded, slots) = Default::default();
+        self.servers.insert(n, CacheThread { server, inbox, runs_at: None, forwarded, slots });
     }
 
     pub(super) fn stop_server(&mut self, n: usize) {
@@ -63,6 +69,7 @@ impl Simulation {
         self.redis.closed(|(member, _)| *member == n, &mut self.counters);
         self.listeners.closed(|(member, _)| *member == n, &mut self.counters);
         self.scripts.closed(|(member, _)| *member == n, &mut self.counters);
+        self.signals.closed(|(member, _)| *member == n);
         self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
 
@@ -155,6 +162,7 @@ impl Simulation {
         self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
         self.listeners.closed(|socket| *socket == (n, id), &mut self.counters);
         self.scripts.closed(|socket| *socket == (n, id), &mut self.counters);
+        self.signals.closed(|socket| *socket == (n, id));
         self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
         self.tell_server(n, Input::Closed(id));
     }
@@ -168,10 +176,17 @@ impl Simulation {
             return Ok(());
         }
         let (server, mut woken, mut effects) = (&mut thread.server, BTreeSet::new(), Vec::new());
-        let forwarded = server.counters().forwarded;
+        let before = server.counters();
         for message in thread.inbox.drain(..) {
             match message {
-                Message::Input(input) => server.step(&clock, *input),
+                Message::Input(input) => {
+                    thread.slots.observe_input(&input, &mut self.counters);
+                    server.step(&clock, *input);
+                }
+                Message::Call(id, call, timeout) => {
+                    let (group, call) = TxnCall::new(*call);
+                    thread.forwarded.insert(server.call(&clock, group, call, timeout), id);
+                }
                 Message::Bytes(id, bytes) => {
                     server.receive(&clock, id, bytes.as_bytes());
                     woken.insert(id);
@@ -183,8 +198,11 @@ impl Simulation {
         }
         server.take_effects(&mut effects);
         server.check_invariants();
-        if server.counters().forwarded > forwarded {
-            self.counters.hit("Redis command forwarded");
+        let after = server.counters();
+        self.counters.add("Redis command forwarded", after.forwarded - before.forwarded);
+        self.counters.add(CLOSED_IN_DOUBT, after.unknown_outcomes - before.unknown_outcomes);
+        for effect in &effects {
+            thread.slots.observe_effect(now, effect, &server.routing().layout, &mut self.counters);
         }
         let deadline = self.nodes[n].clock.true_time_of(server.next_deadline());
         self.plan_server(n, deadline.max(now.after(Nanos::from_micros(1))));
@@ -208,8 +226,14 @@ impl Simulation {
                     self.counters.hit("Redis request shared");
                 }
                 let (durable, call) = self.durable_call(n, group, request);
-                let id = self.call_member(n, call);
+                let id = self.call_member_with(n, call, durable.wait);
                 self.server_calls.insert(id, (n, number, durable));
+            }
+            Effect::Routing => self.tell_member(n, hosting::routing(self.servers[&n].server.routing())),
+            Effect::Answer(number, result) => {
+                let id = self.servers.get_mut(&n).and_then(|thread| thread.forwarded.remove(&number));
+                let response = hosting::txn_response(result).map(|reply| (Header::default(), reply));
+                self.coordinator_answered(id.expect("a call has one answer"), response);
             }
             Effect::Lease(group, need) => self.tell_member(n, Request::Lease { group, need }),
             Effect::Cancel(number) => {
@@ -235,6 +259,7 @@ impl Simulation {
         thread.server.output_sent(id);
         self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
         self.scripts.receive((n, id), &bytes, &mut self.counters)?;
+        self.signals.receive((n, id), &bytes);
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
         let is_done = self.listeners.receive((n, id), &bytes, self.now, &mut self.counters)?;
         match if is_answered.transpose()? == Some(true) || is_done { Flow::Finish } else { flow } {
@@ -254,17 +279,26 @@ impl Simulation {
         match durable.answered(result) {
             Break(result) => self.tell_server(n, Input::Durable(number, result)),
             Continue(call) => {
-                let id = self.call_member(n, call);
+                let id = self.call_member_with(n, call, durable.wait);
                 self.server_calls.insert(id, (n, number, durable));
             }
         }
     }
 
     pub(super) fn call_member(&mut self, n: usize, call: Call) -> RequestId {
+        self.call_member_with(n, call, WaitPolicy::default())
+    }
+
+    pub(super) fn call_member_with(&mut self, n: usize, call: Call, wait: WaitPolicy) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.tell_member(n, Request::call(id, call));
+        self.tell_member(n, Request::Call { id, wait, call });
         id
+    }
+
+    /// Gives a coordinator's call for a data group to the server, which has the link to the group's leader.
+    pub(super) fn forward_call(&mut self, n: usize, id: RequestId, call: Call, timeout: Option<Nanos>) {
+        self.post(n, Message::Call(id, Box::new(call), timeout));
     }
 
     /// The delay is fixed, because the member takes its requests in order.
@@ -299,7 +333,7 @@ impl Simulation {
             return Now(Reading { unix_ms: u64::try_from(node.clock.wall_ms_at(self.now)).unwrap_or(0), ..reading });
         };
         for (group, lease) in &node.leases {
-            reading.leases[group.0 as usize] = lease.map(|(epoch, until)| Lease { epoch, until });
+            reading.leases.set(*group, lease.map(|(epoch, until)| Lease { epoch, until }));
         }
         Now(Reading { unix_ms: time.log_ms, wall_offset_ms: time.wall_offset_ms, ..reading })
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use triune_consensus::MachineInput;
-use triune_member::api::Request;
+use triune_member::api::{FIRST_GROUP, Request};
 use triune_member::system::{MemberRecord, is_spare};
 use triune_member::testing::{Member, are_voters_final};
 use triune_sim::checker::order::{self, MemberOrder};
@@ -24,17 +24,7 @@ impl Simulation {
         self.slowdown = if self.rng.below(10) == 0 { 1 } else { 6 };
         if self.allowed_tasks.changes {
             // Which voters are a quorum is only known once nothing changes any more.
-            self.end_faults()?;
-            self.expect("every operator task ends", Nanos::from_secs(60), |w| {
-                Ok(w.operators.iter().all(|operator| operator.task.is_none()))
-            })?;
-            // A member that joins late changes the plan, and the planner changes the voters.
-            for _ in 0..2 {
-                self.await_balance()?;
-                self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
-            }
-            self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
-            self.set_members();
+            self.end_changes()?;
         }
         let voters = self.voters();
         let quorum = if self.allowed_tasks.changes { voters.len() } else { self.nodes.len() } / 2 + 1;
@@ -67,9 +57,13 @@ impl Simulation {
         self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
             Ok(w.redis.have_written_since(w.phase_at))
         })?;
+        if !self.allowed_tasks.changes {
+            // The data groups may still have to be added, or to leave a lost disk.
+            self.await_balance()?;
+        }
         self.commit_without_faults()?;
         self.probed.clear();
-        self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
+        self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.have_all_groups_committed()))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
@@ -91,19 +85,16 @@ impl Simulation {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
         (self.stopped, self.slowdown) = (true, 1);
-        self.expect("a last transaction across groups reads all tags", Nanos::from_secs(30), |w| {
-            Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
-        })?;
-        self.expect("every script is answered", Nanos::from_secs(30), |w| Ok(w.scripts.has_read_last()))?;
-        self.await_messages()?;
+        self.await_redis_clients()?;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every tiered record leaves the disks", Nanos::from_secs(60), |w| Ok(w.tier.has_finished))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
-            let cache_is_idle = w.cache.is_idle() && w.chain.is_idle() && w.redis.calls() == 0;
+            let cache_is_idle = w.cache.is_idle() && w.chain.is_idle();
             Ok(w.open.is_empty() && cache_is_idle && queue_is_idle && w.tier.is_idle())
         })?;
+        self.await_slots()?;
         self.await_balance()?;
         self.expect("all come to one state", Nanos::from_secs(60), |w| Ok(w.have_one_state(&all)))?;
         // A new leader restarts the timer of each lease and Kafka transaction, so they expire only under one that
@@ -118,6 +109,33 @@ impl Simulation {
             member.check_invariants();
         }
         all.iter().try_for_each(|n| self.nodes[*n].files.check_disks())
+    }
+
+    /// Ends the faults, and waits until the members and the groups no longer change.
+    pub(super) fn end_changes(&mut self) -> Result<(), String> {
+        self.end_faults()?;
+        self.expect("every operator task ends", Nanos::from_secs(60), |w| {
+            Ok(w.operators.iter().all(|operator| operator.task.is_none()))
+        })?;
+        // A member that joins late changes the plan, and the planner changes the voters.
+        for _ in 0..2 {
+            self.await_balance()?;
+            self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
+        }
+        self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
+        self.set_members();
+        Ok(())
+    }
+
+    /// Waits until the Redis clients and the transactions across groups, which have stopped, have read the final state.
+    pub(super) fn await_redis_clients(&mut self) -> Result<(), String> {
+        self.expect("a last transaction across groups reads all tags", Nanos::from_secs(30), |w| {
+            Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
+        })?;
+        self.expect("every script is answered", Nanos::from_secs(30), |w| Ok(w.scripts.has_read_last()))?;
+        self.expect("every Redis command is answered", Nanos::from_secs(20), |w| Ok(w.redis.calls() == 0))?;
+        self.await_messages()?;
+        self.await_signals()
     }
 
     /// Whether the members `all` have applied the same entries in each group, and their watches have reported them.
@@ -173,7 +191,7 @@ impl Simulation {
         let puts = self.puts;
         self.probed.clear();
         self.expect("writes continue beside one full disk", Nanos::from_secs(30), |w| {
-            Ok(w.puts > puts + 10 && w.probed.len() == w.groups as usize)
+            Ok(w.puts > puts + 10 && w.have_all_groups_committed())
         })?;
         self.counters.hit("full member dropped behind");
         self.nodes[full].stores_full = false;
@@ -260,7 +278,9 @@ impl Simulation {
             let mut positions = BTreeMap::new();
             let mut replicas = nodes.clone().flat_map(|node| &node.member).flat_map(Member::groups);
             Ok(replicas.all(|(group, position, _)| *positions.entry(group).or_insert(position) == position)
-                && nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others())
+                && nodes
+                    .clone()
+                    .all(|node| node.flushed(FIRST_GROUP) == newest.position() && node.has_flushed_data_groups())
                 && nodes.all(|node| {
                     let stores = Vec::from_iter(node.stores().into_values());
                     crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
@@ -271,9 +291,8 @@ impl Simulation {
     pub(super) fn judge_queue(&mut self) -> Result<(), String> {
         self.await_transactions()?;
         let members = self.group_rows();
-        let last_groups = || members.iter().map(|all| all[&(self.groups - 1)].clone());
-        self.cleanup.judge(last_groups())?;
-        self.tier.judge(last_groups())?;
+        self.cleanup.judge(&members)?;
+        self.tier.judge(&members)?;
         self.shares.judge(&members, &mut self.counters)?;
         self.delays.judge(&members, &mut self.counters)?;
         self.queue.judge(members)

@@ -1,12 +1,11 @@
 //! Assigns the members to zones, and injects zone outages. It checks that:
 //!
 //! 1. With three zones, no zone has half the voters of any group once the cluster is at rest.
-//! 2. All global groups then commit while a zone is down.
+//! 2. All groups then commit while a zone is down.
 //! 3. The replacement of the dead voters gives no other zone the majority of a group.
 
 use std::collections::BTreeSet;
 
-use triune_member::placement::is_data_group;
 use triune_member::testing::are_voters_final;
 use triune_sim::Rng;
 use triune_transport::{Nanos, NodeId};
@@ -80,7 +79,7 @@ impl Simulation {
         let puts = self.puts;
         self.probed.clear();
         self.expect("writes continue without a zone", Nanos::from_secs(30), |w| {
-            Ok(w.puts > puts + 10 && w.probed.len() == w.groups as usize)
+            Ok(w.puts > puts + 10 && w.have_all_groups_committed())
         })?;
 
         let left = hosts.iter().filter(|n| !lost.contains(n)).count();
@@ -128,9 +127,10 @@ impl Simulation {
             counted > voters.len() / 2
         };
         self.nodes.iter().flat_map(|node| &node.member).all(|member| {
-            let mut global = member.views().filter(|(group, _)| !is_data_group(*group));
             let mut rows = member.placement().rows.values();
-            global.all(|(_, view)| !view.config.is_joint() && is_enough(view.config.voters.iter().copied().collect()))
+            member
+                .view()
+                .is_none_or(|view| !view.config.is_joint() && is_enough(view.config.voters.iter().copied().collect()))
                 && rows.all(|row| !row.is_moving() && is_enough(row.voters().collect()))
         })
     }

@@ -348,6 +348,10 @@ impl DecisionLog {
     fn remove_group(&mut self, id: u64, group: GroupId) {
         let Some(record) = self.records.get_mut(&id) else { return };
         record.serials.remove(&group.0);
+        #[cfg(feature = "mutants")]
+        if triune_member::Mutant::DecisionForgottenEarly.is_injected() {
+            record.serials.clear();
+        }
         self.changed.insert(id);
         if record.serials.is_empty() {
             self.digest ^= record.hash(id);

@@ -1,0 +1,242 @@
+//! The short seeds in which all slots move between group 0 and the data groups, and what every seed observes of the slots.
+//!
+//! A short seed begins without clients or faults, until its data groups have leaders. Its clients are those of the Redis
+//! servers, and the transactions across groups. Besides their own checks, it requires after the faults:
+//!
+//! 1. Each kind of client writes again.
+//! 2. The slots reach their goal.
+//! 3. No key stays locked, and group 0 forgets every decision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_cache::partition::{Layout, SlotMap};
+use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
+use triune_member::api::{FIRST_GROUP, Request};
+use triune_member::testing::Member;
+use triune_sim::{Chaos, Counters, FaultClass, NetConfig, Ppm, Rng, Swarm};
+use triune_storage::Position;
+use triune_transport::{GroupId, Nanos};
+
+use super::degraded::CALM_FOR;
+use super::{Ev, FAULTS, OPERATORS, Simulation};
+use crate::node::Node;
+use crate::operator::Task;
+
+/// Events that must occur over many seeds.
+pub const OF_SLOTS: [&str; 6] = [
+    "data group activated",
+    "durable request forwarded",
+    "call of a coordinator forwarded",
+    "forwarded call not run",
+    "handover with requests in flight",
+    CLOSED_IN_DOUBT,
+];
+
+/// Additional events of the short seeds.
+pub const OF_SLOT_WORKLOAD: [&str; 10] = [
+    "cache spread",
+    "cache gathered",
+    "data group activated after its links were dropped",
+    "forwarded call with an unknown outcome",
+    "commit across groups and stores",
+    "clients kept in the move of a group",
+    "message delivered",
+    "replica erased",
+    "member let in",
+    "member removed",
+];
+
+pub(super) const CLOSED_IN_DOUBT: &str = "connection closed in doubt";
+
+/// What the inputs and the effects of one server have shown of the slots.
+#[derive(Default)]
+pub(super) struct SlotView {
+    map: SlotMap,
+    /// Whether this member's replica of group 0 has a move in progress, or a goal that needs one.
+    has_moves: bool,
+    /// The data groups that have had slots or a move. Each that has neither now has the time since then.
+    groups: BTreeMap<GroupId, Option<Nanos>>,
+    /// The groups of the durable requests that this member's replicas work on, by the server's number.
+    requests: BTreeMap<u64, GroupId>,
+}
+
+impl SlotView {
+    pub(super) fn group_of(&self, key: &str) -> GroupId {
+        self.map.group_of(triune_cache::slot(key.as_bytes()))
+    }
+
+    pub(super) fn observe_input(&mut self, input: &Input, counters: &mut Counters) {
+        match input {
+            Input::Ownership(FIRST_GROUP, ownership) => {
+                let Layout { map, moving, .. } = &ownership.layout;
+                self.has_moves = moving.is_some() || map.moves_to(&ownership.goal).next().is_some();
+            }
+            Input::Durable(number, _) => _ = self.requests.remove(number),
+            Input::HandOver(group, ..) if self.requests.values().any(|other| other == group) => {
+                counters.hit("handover with requests in flight");
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn observe_effect(&mut self, now: Nanos, effect: &Effect, layout: &Layout, counters: &mut Counters) {
+        match effect {
+            Effect::Routing => self.observe_layout(now, layout, counters),
+            Effect::Durable(number, group, DurableRequest::InTerm(_, request)) => {
+                self.requests.insert(*number, *group);
+                counters.add("durable request forwarded", matches!(**request, DurableRequest::Write(_)).into());
+            }
+            Effect::Cancel(number) => _ = self.requests.remove(number),
+            Effect::Answer(_, DurableResult::Txn(_)) => counters.hit("call of a coordinator forwarded"),
+            Effect::Answer(_, DurableResult::NotRun) => counters.hit("forwarded call not run"),
+            Effect::Answer(_, DurableResult::Unknown) => counters.hit("forwarded call with an unknown outcome"),
+            _ => {}
+        }
+    }
+
+    fn observe_layout(&mut self, now: Nanos, layout: &Layout, counters: &mut Counters) {
+        let with_slots = layout.map.groups();
+        if layout.map != self.map {
+            counters.add("cache spread", (with_slots.len() > 1 && !with_slots.contains(&FIRST_GROUP)).into());
+            counters.add("cache gathered", (with_slots == [FIRST_GROUP]).into());
+            self.map.clone_from(&layout.map);
+        }
+
+        let moving = layout.moving.into_iter().flat_map(|span| [layout.source(), span.group()]);
+        let active = BTreeSet::from_iter(with_slots.into_iter().chain(moving).filter(|group| *group != FIRST_GROUP));
+        for (_, since) in self.groups.iter_mut().filter(|(group, _)| !active.contains(group)) {
+            since.get_or_insert(now);
+        }
+        for group in active {
+            match self.groups.insert(group, None) {
+                None => counters.hit("data group activated"),
+                Some(Some(since)) if now.since(since) > INACTIVE_AFTER => {
+                    counters.hit("data group activated after its links were dropped");
+                }
+                Some(_) => {}
+            }
+        }
+    }
+}
+
+/// Draws faults that are frequent enough for a short seed.
+pub(super) fn draw_swarm(rng: &mut Rng) -> Swarm {
+    loop {
+        let swarm = Swarm::draw(rng, &FAULTS, Nanos::from_millis(150));
+        let interruptions = [FaultClass::Kill, FaultClass::PowerLoss, FaultClass::Partition, FaultClass::Pause];
+        if interruptions.iter().any(|class| swarm.strength(*class) != Ppm::NEVER) {
+            return swarm;
+        }
+    }
+}
+
+impl Simulation {
+    /// Runs a short seed, with at least `steps` steps under faults.
+    pub(super) fn live_with_slots(&mut self, steps: u64) -> Result<(), String> {
+        self.start_data_groups()?;
+
+        for event in [Ev::SpanningClient, Ev::RedisClient, Ev::Listener, Ev::Signals, Ev::ScriptClient] {
+            self.events.push(self.now, event);
+        }
+        for o in 0..OPERATORS {
+            self.events.push(self.now, Ev::Operator(o));
+        }
+        let disks = Vec::from_iter(self.nodes.iter().map(|node| node.id));
+        self.chaos = Chaos::new(self.chaos.swarm().clone(), &disks, self.now, &self.rng);
+        self.plan_chaos();
+        let end = self.steps + steps;
+        while self.steps < end || self.chaos.drawn() == 0 {
+            self.turn()?;
+        }
+
+        self.calm_down()?;
+        self.expect("each kind of client writes", Nanos::from_secs(60), |w| {
+            let has_committed = w.spanning.as_ref().is_some_and(|clients| clients.written_at > w.phase_at);
+            Ok(has_committed && w.scripts.written_at > w.phase_at && w.redis.have_written_since(w.phase_at))
+        })?;
+        if self.rng.below(20) == 0 {
+            self.slowdown = 30;
+            self.end_changes()?;
+            self.let_pass(CALM_FOR)?;
+            self.move_with_subscribers(&Vec::from_iter(self.servers.keys().copied()))?;
+        }
+
+        (self.stopped, self.slowdown) = (true, 1);
+        self.await_redis_clients()?;
+        self.await_slots()?;
+        self.await_forgotten_decisions()?;
+        for member in self.nodes.iter().flat_map(|node| &node.member) {
+            member.check_invariants();
+        }
+        self.scripts.judge(&mut self.counters)
+    }
+
+    pub(super) fn await_slots(&mut self) -> Result<(), String> {
+        self.expect("the slots reach their goal", Nanos::from_secs(60), |w| {
+            let has_ended = |n: &usize| w.groups_led_by(*n).contains(&0) && !w.servers[n].slots.has_moves;
+            Ok(w.servers.keys().any(has_ended))
+        })
+    }
+
+    fn start_data_groups(&mut self) -> Result<(), String> {
+        self.quiet = true;
+        (0..self.nodes.len()).try_for_each(|n| self.start(n))?;
+        self.events.push(self.now, Ev::Mover);
+        self.events.push(Nanos::from_secs(1), Ev::Wall);
+        self.expect("the data groups have leaders", Nanos::from_secs(60), |w| {
+            let led = BTreeSet::from_iter((0..w.nodes.len()).flat_map(|n| w.groups_led_by(n)));
+            Ok(led.len() > w.moves.total as usize)
+        })?;
+        self.quiet = false;
+        Ok(())
+    }
+
+    /// Ends all faults, also those that the other seeds keep, and a rolling restart after its current member.
+    fn calm_down(&mut self) -> Result<(), String> {
+        self.end_faults()?;
+        self.net.set_config(NetConfig { loss: Ppm::NEVER, bytes_per_s: None, ..self.net.config().clone() });
+        self.sync_mean = Nanos::from_micros(200);
+        self.slowdown = 2;
+        if let Some(clients) = &mut self.spanning {
+            clients.has_faults = false;
+        }
+        for operator in &mut self.operators {
+            if let Some(Task::Restart { left, .. }) = &mut operator.task {
+                left.clear();
+            }
+        }
+        self.expect("the rolling restart ends", Nanos::from_secs(60), |w| {
+            Ok(!w.operators.iter().any(|operator| matches!(operator.task, Some(Task::Restart { .. }))))
+        })
+    }
+
+    /// Checks rule 3 on the rows of each group's newest replica. The digests show that the others agree.
+    fn await_forgotten_decisions(&mut self) -> Result<(), String> {
+        let end = self.now.after(Nanos::from_secs(30));
+        while !self.groups().into_iter().all(|group| self.is_finished(group)) {
+            if self.now > end {
+                let views = Vec::from_iter(self.nodes.iter().map(Node::describe));
+                return Err(format!("a lock or a decision remains\n{}", views.join("\n")));
+            }
+            for n in Vec::from_iter(self.servers.keys().copied()) {
+                self.tell_member(n, Request::Flush);
+            }
+            self.let_pass(Nanos::from_millis(100))?;
+        }
+        Ok(())
+    }
+
+    fn is_finished(&self, group: GroupId) -> bool {
+        let replicas = self.nodes.iter().filter_map(|node| Some((applied(node.member.as_ref()?, group)?, node)));
+        let Some((position, node)) = replicas.max_by_key(|(position, _)| position.index) else { return false };
+        node.flushed(group) == position && crate::spanning::nothing_remains(&[node.files.store(group).0])
+    }
+}
+
+fn applied(member: &Member, group: GroupId) -> Option<Position> {
+    let mut data_groups = member.groups().filter(|(hosted, ..)| *hosted == group).map(|(_, position, _)| position);
+    if group == FIRST_GROUP { Some(member.position()) } else { data_groups.next() }
+}
+
+/// A little more than a server keeps its link to a group without slots.
+const INACTIVE_AFTER: Nanos = Nanos::from_millis(3_200);

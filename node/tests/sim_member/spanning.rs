@@ -236,6 +236,16 @@ impl SpanningClients {
         }
     }
 
+    /// Occasionally drops a coordinator in the middle of a round. Returns its member, and its calls without a response.
+    pub fn drop_coordinator(&mut self) -> Option<(usize, Vec<RequestId>)> {
+        if !self.has_faults || self.rng.below(200) > 0 {
+            return None;
+        }
+        let (token, driver) = self.drivers.pop_first()?;
+        let calls = self.calls.iter().filter(|(_, (owner, _))| *owner == token);
+        Some((driver.member, calls.map(|(id, _)| *id).collect()))
+    }
+
     pub fn called(&mut self, id: RequestId, token: u64, place: usize) {
         self.calls.insert(id, (token, place));
     }

@@ -20,6 +20,10 @@ impl Simulation {
                 self.call_member(n, call);
                 return Ok(());
             }
+            if let Some((n, calls)) = clients.drop_coordinator() {
+                self.cancel_forwarded_calls(n, calls);
+                return Ok(());
+            }
             if clients.may_get() && clients.rng.coin() {
                 self.send_on_new_connection(n, |clients, socket| clients.get(socket));
                 return Ok(());

@@ -31,6 +31,7 @@ enum Message {
     Input(Box<Input>),
     Bytes(ConnectionId, String),
     Call(RequestId, Box<Call>, Option<Nanos>),
+    Cancel(Vec<RequestId>),
 }
 
 /// A durable request that a member works on: the member, the server's number for it, and its state.
@@ -187,6 +188,11 @@ impl Simulation {
                     let (group, call) = TxnCall::new(*call);
                     thread.forwarded.insert(server.call(&clock, group, call, timeout), id);
                 }
+                Message::Cancel(ids) => {
+                    for (number, _) in thread.forwarded.iter().filter(|(_, id)| ids.contains(id)) {
+                        server.cancel_call(*number);
+                    }
+                }
                 Message::Bytes(id, bytes) => {
                     server.receive(&clock, id, bytes.as_bytes());
                     woken.insert(id);
@@ -299,6 +305,10 @@ impl Simulation {
     /// Gives a coordinator's call for a data group to the server, which has the link to the group's leader.
     pub(super) fn forward_call(&mut self, n: usize, id: RequestId, call: Call, timeout: Option<Nanos>) {
         self.post(n, Message::Call(id, Box::new(call), timeout));
+    }
+
+    pub(super) fn cancel_forwarded_calls(&mut self, n: usize, ids: Vec<RequestId>) {
+        self.post(n, Message::Cancel(ids));
     }
 
     /// The delay is fixed, because the member takes its requests in order.

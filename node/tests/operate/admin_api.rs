@@ -23,7 +23,7 @@ const READS: [&str; 10] = [
     "requests/top",
     "audit",
 ];
-const CHANGES: [&str; 14] = [
+const CHANGES: [&str; 15] = [
     "log-level",
     "cluster-name",
     "upgrade/finish",
@@ -34,7 +34,8 @@ const CHANGES: [&str; 14] = [
     "members/remove",
     "members/cancel-removal",
     "slots/move",
-    "slots/rebalance",
+    "slots/spread",
+    "slots/gather",
     "sources/resume",
     "sources/retry",
     "sources/forget",
@@ -61,7 +62,7 @@ fn a_bad_request_gets_a_json_error_and_changes_nothing() {
         ("POST /api/cluster-name", &from_a_page, rename, 403),
         ("PUT /api/cluster-name", JSON, rename, 405),
         ("OPTIONS /api/cluster-name", "", "", 405),
-        ("GET /api/slots/rebalance", "", "", 405),
+        ("GET /api/slots/spread", "", "", 405),
         ("POST /api/status", JSON, "{}", 405),
         ("GET /api/status", "Host: evil.example\r\n", "", 403),
         ("GET /api/nothing", "", "", 404),

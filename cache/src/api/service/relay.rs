@@ -17,8 +17,10 @@ use std::task::{Context, Poll, Waker, ready};
 use std::{io, mem};
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::io::{AsyncRead, AsyncWrite};
+use triune_listener::ConnectionSlot;
 
-use super::socket::{Output, READ_BYTES, Socket};
+use super::socket::{DirectSocket, Output, READ_BYTES, Socket};
 use super::wake_queue::WakeQueue;
 
 /// The queues through which the two ends of all relays of a port wake each other.
@@ -28,9 +30,14 @@ pub(super) struct WakeQueues {
     pub(super) relays: Arc<WakeQueue>,
 }
 
-/// Returns the two ends for `socket`. Each must stay in the task that first polls it.
-pub(super) fn split<S: Socket>(socket: S, queues: WakeQueues) -> (Relay<S>, RelayedSocket) {
-    let pipe = Arc::new(Pipe { state: Mutex::default(), queues });
+/// Returns the two ends for `stream`. Each must stay in the task that first polls it.
+pub(super) fn split<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    slot: ConnectionSlot,
+    queues: WakeQueues,
+) -> (Relay<DirectSocket<S>>, RelayedSocket) {
+    let socket = DirectSocket::new(stream, slot.clone());
+    let pipe = Arc::new(Pipe { state: Mutex::new(State { slot, ..State::default() }), queues });
     (Relay { socket, pipe: Arc::clone(&pipe), is_sending: false, input_ended: false }, RelayedSocket { pipe })
 }
 
@@ -103,7 +110,7 @@ impl Socket for RelayedSocket {
     }
 
     fn log_in(&self) {
-        self.request(|state| state.has_login = true);
+        self.pipe.state.lock().slot.log_in();
     }
 }
 
@@ -114,7 +121,7 @@ impl Drop for RelayedSocket {
 }
 
 /// The stream's end.
-pub(super) struct Relay<S> {
+pub(super) struct Relay<S: Socket> {
     socket: S,
     pipe: Arc<Pipe>,
     /// Whether `socket` has an output whose end is not reported yet.
@@ -135,18 +142,14 @@ impl<S: Socket> Relay<S> {
         let mut state = self.pipe.state.lock();
         state.relay.get_or_insert_with(|| cx.waker().clone());
         let output = state.output.take();
-        let State { phase, has_login, .. } = *state;
+        let phase = state.phase;
         let mut unread_bytes = state.input.len();
         drop(state);
 
-        if has_login {
-            self.socket.log_in();
-        }
         if let Some(output) = output {
             self.socket.send(output);
             self.is_sending = true;
         }
-        // This comes before a close too, so that the replies from before it get one attempt.
         let is_sent = self.socket.poll_sent(cx)?.is_ready();
         match phase {
             Phase::Open => {}
@@ -171,10 +174,17 @@ impl<S: Socket> Relay<S> {
     }
 }
 
-/// The task can be cancelled, as when the listener replaces its connection with another.
-impl<S> Drop for Relay<S> {
+/// The task can be cancelled, as when the listener replaces its connection with another, or the service stops.
+impl<S: Socket> Drop for Relay<S> {
     fn drop(&mut self) {
+        // The replies to finished commands get one attempt, as they would without a relay.
+        let output = self.pipe.state.lock().output.take();
+        if let Some(output) = output {
+            self.socket.send(output);
+            let _best_effort = self.socket.poll_sent(&mut Context::from_waker(Waker::noop()));
+        }
         self.pipe.report(|state| {
+            state.slot = ConnectionSlot::default();
             state.phase = Phase::Closed;
             state.input = Vec::new();
             state.relay = None;
@@ -222,7 +232,8 @@ struct State {
     output: Option<Output>,
     /// Whether an output is here or at the relay.
     is_sending: bool,
-    has_login: bool,
+    /// The relay takes it back when it ends, so that the listener need not wait for the server's thread.
+    slot: ConnectionSlot,
     /// The wakers of the two tasks. One is missing while its wake-up is on the way.
     connection: Option<Waker>,
     relay: Option<Waker>,
@@ -245,15 +256,13 @@ const READ_AHEAD_BYTES: usize = READ_BYTES / 4;
 mod tests {
     use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
-    use triune_listener::ConnectionSlot;
 
     use super::*;
-    use crate::api::service::socket::DirectSocket;
 
     /// Returns the client's stream and both ends. The tests poll the ends by hand.
     fn connect(stream_bytes: usize) -> (DuplexStream, Relay<DirectSocket<DuplexStream>>, RelayedSocket) {
         let (client, stream) = duplex(stream_bytes);
-        let (relay, socket) = split(DirectSocket::new(stream, ConnectionSlot::default()), WakeQueues::default());
+        let (relay, socket) = split(stream, ConnectionSlot::default(), WakeQueues::default());
         (client, relay, socket)
     }
 
@@ -309,6 +318,14 @@ mod tests {
         assert!(relay.poll(&mut cx()).is_pending());
         drop(socket);
         assert!(relay.poll(&mut cx()).is_ready());
+    }
+
+    #[test]
+    fn a_cancelled_relay_writes_the_replies_that_it_was_given() {
+        let (mut client, relay, mut socket) = connect(100);
+        socket.send(Output { buffer: b"+".to_vec(), ..Output::default() });
+        drop(relay);
+        assert_eq!(client.read_u8().now_or_never().unwrap().unwrap(), b'+');
     }
 
     #[test]

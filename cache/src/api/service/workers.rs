@@ -19,7 +19,6 @@ use triune_member::{ClientStream, DisconnectSignal};
 use super::connection::{self, Redis, STALL_MIN};
 use super::handle::BoundPort;
 use super::relay::{self, RelayedSocket, WakeQueues};
-use super::socket::DirectSocket;
 use crate::api::server;
 use crate::messages::Mode;
 
@@ -95,7 +94,7 @@ async fn relay_client(
     arrivals: mpsc::Sender<Arrival>,
 ) {
     let description = connection::describe(&client, mode);
-    let (relay, socket) = relay::split(DirectSocket::new(stream, client.slot), queues);
+    let (relay, socket) = relay::split(stream, client.slot, queues);
     if arrivals.send(Arrival { socket, description, disconnect: DisconnectSignal::current() }).await.is_err() {
         return;
     }
@@ -110,12 +109,17 @@ async fn watch_for_stalls(redis: Rc<Redis>, workers: Handle) {
     loop {
         sleep(PROBE_INTERVAL).await;
         let mut probe = pin!(workers.spawn(async {}));
-        // The stall may have begun right after the last probe.
-        let mut patience = Duration::from(STALL_MIN) - PROBE_INTERVAL;
-        while timeout(patience, &mut probe).await.is_err() {
-            redis.on_stall();
-            patience = PROBE_INTERVAL;
+        // A known stall lasts until the workers run too. A new one may have begun right after the last probe.
+        let patience = if redis.detect_stall() { PROBE_INTERVAL } else { Duration::from(STALL_MIN) - PROBE_INTERVAL };
+        if timeout(patience, &mut probe).await.is_ok() {
+            continue;
         }
+        redis.on_stall();
+        while timeout(PROBE_INTERVAL, &mut probe).await.is_err() {
+            redis.on_stall();
+        }
+        // The workers only now begin with their backlog.
+        redis.on_stall();
     }
 }
 

@@ -367,6 +367,7 @@ mod tests {
                     is_stopping: true,
                     is_repairing: false,
                     priority_penalty: None,
+                    ignores_groups: false,
                 },
                 spare_bytes: Some(7),
                 wall_ms: 1,

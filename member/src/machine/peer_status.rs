@@ -57,6 +57,9 @@ pub(crate) struct Availability {
     /// How far the member's election priority is below the highest, which is the default. Release 0.3.0 omits it.
     #[prost(uint32, optional, tag = "6")]
     pub(crate) priority_penalty: Option<u32>,
+    /// Whether it falls behind in any group for lack of memory. Other groups may still need it.
+    #[prost(bool, tag = "7")]
+    pub(crate) ignores_groups: bool,
 }
 
 /// The measurements by which members compare their latency. See `replicator/health.rs`.
@@ -100,7 +103,7 @@ impl Availability {
     /// Whether the member can stand in for one whose memory is at `level`.
     pub(crate) fn can_stand_in(&self, level: MemoryLevel) -> bool {
         // Catching up could kill a member that has fallen behind. Peers that are short can commit deletions without it.
-        !self.is_stuck() && (level == MemoryLevel::Stuck || self.memory() == MemoryLevel::Ample)
+        !self.is_stuck() && !self.ignores_groups && (level == MemoryLevel::Stuck || self.memory() == MemoryLevel::Ample)
     }
 }
 

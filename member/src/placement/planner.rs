@@ -1,7 +1,7 @@
 //! Chooses the voters of the data groups. It is a pure function.
 //!
 //! In this order, it
-//! 1. replaces the voters that are leaving or dead, adds those that are missing, and drops those that are too many;
+//! 1. replaces the voters that are leaving or dead, and adds those that are missing;
 //! 2. separates the zones of each group's voters;
 //! 3. evens out the number of groups on the members, to within one where the zones allow it;
 //! 4. once nothing moves, evens out the preferred leaders.
@@ -98,7 +98,7 @@ pub(crate) struct Group {
     pub(crate) is_moving: bool,
     /// The size of one replica.
     pub(crate) bytes: u64,
-    /// The memory that one replica takes.
+    /// The memory that a new replica needs.
     pub(crate) memory_bytes: u64,
 }
 
@@ -183,9 +183,9 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Takes steps 2 to 4. `first_leader` leads group 0, which is not among these groups but counts as its load.
+    /// Takes steps 2 to 4.
     #[must_use]
-    pub(crate) fn balanced(mut self, first_leader: Option<NodeId>) -> Self {
+    pub(crate) fn balanced(mut self) -> Self {
         for group in 0..self.before.len() {
             while self.separate_zones(group) {}
         }
@@ -202,7 +202,7 @@ impl<'a> Plan<'a> {
         let stays = |group: usize| !self.before[group].is_moving && self.added(group).next().is_none();
         let are_all_new = self.before.iter().all(|group| group.target.is_empty());
         if (0..self.before.len()).all(stays) || are_all_new {
-            self.spread_leaders(first_leader);
+            self.spread_leaders();
         }
         self
     }
@@ -245,11 +245,10 @@ impl<'a> Plan<'a> {
             let host = self.position_of.get(disk).map(|host| self.hosts[*host].host);
             let is_leaving = host.is_none();
             let cannot_receive = |host: &Host| {
-                matches!(host.state, HostState::Lost | HostState::Dead)
-                    || (host.spare_bytes == 0 && before.bytes > 0)
-                    || host.is_out_of_memory_for(before)
+                matches!(host.state, HostState::Lost | HostState::Dead) || (host.spare_bytes == 0 && before.bytes > 0)
             };
-            // A move whose receiver is lost or full would never end, so it gets another receiver.
+            // A move whose receiver is lost or full would never end, so it gets another receiver. One that is short of
+            // memory keeps it: the copy itself may be the cause, and would do the same to the next member.
             let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
             // The cluster has shrunk below the group's size, so such a voter is dropped without a successor.
             let is_surplus = self.targets[group].len() > voters && voters > 0;
@@ -267,34 +266,13 @@ impl<'a> Plan<'a> {
             self.set(group, None, Some(new));
         }
 
-        // These changes are made one at a time. Without a running majority the move could not complete, and it would
+        // Dead voters are replaced one at a time. Without a running majority the move could not complete, and it would
         // block a forced recovery.
         let running = self.members_of(group).into_iter().filter(|host| self.is_up(*host)).count();
         if before.is_moving || self.targets[group] != before.target || 2 * running <= before.target.len() {
             return;
         }
-        if before.target.len() > voters {
-            self.drop_voter(group);
-        } else {
-            self.replace_dead_voter(group);
-        }
-    }
-
-    /// Drops the voter that the group needs least: a dead one, or else one from the zone that has the most. A dead one
-    /// stays if a zone would have the majority without it.
-    fn drop_voter(&mut self, group: usize) {
-        let members = self.members_of(group);
-        let can_go = |at: &usize| self.keeps_zones(group, Some(self.hosts[*at].host.disk), None);
-        let old = members.iter().copied().filter(can_go).max_by_key(|at| {
-            let Load { host, groups, .. } = &self.hosts[*at];
-            (host.state == HostState::Dead, self.voters_in_zone(group, *at, None), !self.is_up(*at), groups.len())
-        });
-        let Some(old) = old else { return };
-        // While another voter is down, each running one may be needed for the majority.
-        let is_needed = self.is_up(old) && members.iter().any(|at| self.hosts[*at].host.may_return());
-        if !is_needed {
-            self.set(group, Some(self.hosts[old].host.disk), None);
-        }
+        self.replace_dead_voter(group);
     }
 
     /// Replaces one dead voter with a fit member, if both exist.
@@ -351,19 +329,17 @@ impl<'a> Plan<'a> {
     ///
     /// The two may have no group in common. A leadership then passes along a chain: each host in between takes one
     /// group and gives another, so its own count stays.
-    fn spread_leaders(&mut self, first_leader: Option<NodeId>) {
+    fn spread_leaders(&mut self) {
         let mut led: Vec<Vec<usize>> = vec![Vec::new(); self.hosts.len()];
         for (group, target) in self.targets.iter().enumerate() {
             if let Some(host) = target.first().and_then(|disk| self.position_of.get(disk)) {
                 led[*host].push(group);
             }
         }
-        let extra = first_leader.and_then(|disk| self.position_of.get(&disk).copied());
-        let count = |led: &[Vec<usize>], host: usize| led[host].len() + usize::from(extra == Some(host));
 
         let mut donors: BTreeSet<_> = (0..self.hosts.len()).collect();
-        while let Some(&donor) = donors.iter().max_by_key(|host| count(&led, **host)) {
-            let chain = self.find_chain(&led, donor, |host| count(&led, host) + 2 <= count(&led, donor));
+        while let Some(&donor) = donors.iter().max_by_key(|host| led[**host].len()) {
+            let chain = self.find_chain(&led, donor, |host| led[host].len() + 2 <= led[donor].len());
             if chain.is_empty() {
                 donors.remove(&donor);
             }
@@ -431,7 +407,10 @@ impl<'a> Plan<'a> {
 
     fn may_take(&self, group: usize, host: usize) -> bool {
         let load = &self.hosts[host];
-        self.is_up(host) && !load.groups.contains(&group) && load.has_space_for(&self.before[group], 1)
+        let before = &self.before[group];
+        // A move that is reverted needs no space, because the former voter still has its replica.
+        let has_space = before.voters.contains(&load.host.disk) || load.has_space_for(before, 1);
+        self.is_up(host) && !load.groups.contains(&group) && has_space
     }
 
     fn is_up(&self, host: usize) -> bool {
@@ -469,7 +448,9 @@ impl<'a> Plan<'a> {
         }
         if let Some(new) = new.map(|new| &mut self.hosts[new]) {
             new.groups.insert(group);
-            new.reserve(&self.before[group]);
+            if !self.before[group].voters.contains(&new.host.disk) {
+                new.reserve(&self.before[group]);
+            }
         }
         self.touch(group);
     }

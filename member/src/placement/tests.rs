@@ -11,10 +11,7 @@ fn hosts(count: u64, zones: u64) -> Vec<Host> {
 fn founded(hosts: &[Host], count: u32) -> Vec<Group> {
     let mut groups: Vec<_> = (0..count).map(|n| Group { id: GroupId(n), bytes: 10, ..Group::default() }).collect();
     let blank = groups.clone();
-    Plan::new(hosts, &blank, 3)
-        .balanced(None)
-        .changes()
-        .for_each(|(id, new)| groups[id.0 as usize].target = new.into());
+    Plan::new(hosts, &blank, 3).balanced().changes().for_each(|(id, new)| groups[id.0 as usize].target = new.into());
     groups
 }
 
@@ -23,7 +20,7 @@ fn settle(hosts: &[Host], groups: &mut [Group], voters: usize) -> usize {
     let mut copies = 0;
     for _ in 0..10_000 {
         let before = groups.to_vec();
-        let plan = Plan::new(hosts, &before, voters).balanced(None);
+        let plan = Plan::new(hosts, &before, voters).balanced();
         for (id, target) in plan.next_changes(2) {
             let group = &mut groups[id.0 as usize];
             group.incoming = target.iter().copied().filter(|disk| !group.target.contains(disk)).collect();
@@ -135,23 +132,10 @@ fn no_repair_gives_a_zone_the_majority() {
     let spread = Group { target: (1..=3).map(NodeId).collect(), ..Group::default() };
     assert_eq!(repaired(spread.clone()), None);
 
-    let too_many = Group { target: (1..=4).map(NodeId).collect(), ..Group::default() };
-    assert_eq!(count_zones(&hosts, &repaired(too_many).unwrap()), 3);
-
     let stuck = Group { incoming: vec![NodeId(3)], is_moving: true, ..spread };
     assert_eq!(repaired(stuck.clone()), None);
     let voters = Vec::from([1, 2, 4].map(NodeId));
     assert_eq!(repaired(Group { voters: voters.clone(), ..stuck }), Some(voters), "the move is reverted");
-}
-
-#[test]
-fn a_group_with_too_many_voters_keeps_one_in_each_zone() {
-    let hosts = hosts(4, 3);
-    let groups = [Group { target: (1..=4).map(NodeId).collect(), ..Group::default() }];
-    let plan = Plan::new(&hosts, &groups, 3);
-    let (_, target) = plan.changes().next().unwrap();
-    assert_eq!(target.len(), 3);
-    assert_eq!(count_zones(&hosts, target), 3);
 }
 
 #[test]
@@ -214,7 +198,7 @@ fn balancing_leaves_memory_for_a_group_to_double() {
 }
 
 #[test]
-fn a_copy_in_progress_has_a_claim_on_memory_and_goes_elsewhere_if_that_runs_out() {
+fn a_copy_in_progress_has_a_claim_on_memory_and_stays_with_a_receiver_that_is_short() {
     let mut groups = in_memory();
     groups[0].target = [2, 3, 4].map(NodeId).into();
     groups[0].incoming = vec![NodeId(4)];
@@ -225,7 +209,17 @@ fn a_copy_in_progress_has_a_claim_on_memory_and_goes_elsewhere_if_that_runs_out(
     assert_eq!(Plan::new(&hosts[..4], &groups, 3).changes().count(), 0);
 
     hosts[3].spare_memory_bytes = 0;
-    assert_eq!(Plan::new(&hosts, &groups, 3).changes().next().unwrap().1, [2, 3, 5].map(NodeId));
+    assert!(Plan::new(&hosts, &groups, 3).changes().all(|(id, _)| id != groups[0].id));
+}
+
+#[test]
+fn a_move_to_a_lost_member_is_reverted_even_if_the_former_voter_can_spare_nothing() {
+    let mut hosts = hosts(4, 0);
+    hosts[2].spare_memory_bytes = 0;
+    hosts[3].state = HostState::Lost;
+    let [voters, target] = [[1, 2, 3], [1, 2, 4]].map(|disks| Vec::from(disks.map(NodeId)));
+    let groups = [Group { target, voters, incoming: vec![NodeId(4)], is_moving: true, ..in_memory().remove(0) }];
+    assert_eq!(Plan::new(&hosts, &groups, 3).changes().next().unwrap().1, groups[0].voters);
 }
 
 #[test]

@@ -146,7 +146,24 @@ fn an_exhausted_member_falls_behind_in_the_groups_that_do_not_need_it() {
     assert_eq!(position(c, 2, B), behind);
     assert_eq!(c.nodes[2].following.iter().rfind(|(group, _)| *group == B), Some(&(B, false)));
 
+    set_memory_mib(c, 4, 65);
+    assert!(!accepts(c, B));
+    assert_eq!(position(c, 2, B), behind, "the others can commit deletions without it");
+
     set_memory_mib(c, 2, 50);
     c.run_until(|c| position(c, 2, B) == position(c, 3, B));
     c.check_digests();
+}
+
+#[test]
+fn an_exhausted_member_follows_group_0_while_it_leads_a_data_group() {
+    let c = &mut cluster(&[[0, 1, 2]]);
+    // The other voters have the same data and the same budget, so it keeps the leadership.
+    (1..3).for_each(|n| set_memory_mib(c, n, 50));
+    set_memory_mib(c, 0, 90);
+    c.run_for(Nanos::from_secs(10));
+    assert_eq!(leader_of(c, A), 0);
+    c.call(3, Call::Probe { group: 0 }).unwrap();
+    c.run_for(Nanos::from_secs(1));
+    assert_eq!(c.member(0).position(), c.member(3).position());
 }

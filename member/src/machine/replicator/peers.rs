@@ -90,7 +90,10 @@ impl Peers {
 
     fn stand_ins_for(&self, receiver: NodeId) -> Vec<u64> {
         // A receiver that has not reported on this link yet may have fallen behind.
-        let level = self.get(receiver).map_or(MemoryLevel::Stuck, |availability| availability.memory());
+        let level = self
+            .get(receiver)
+            .filter(|it| !it.ignores_groups)
+            .map_or(MemoryLevel::Stuck, |availability| availability.memory());
         if level == MemoryLevel::Ample {
             return Vec::new();
         }
@@ -131,6 +134,7 @@ impl Replicator {
             memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
             is_stopping: self.placement.draining,
             is_repairing: !self.repairing.is_empty(),
+            ignores_groups: !self.space.ignored_groups.is_empty(),
             priority_penalty: Some((u8::MAX - self.factory.config.priority).into()),
         }
     }

@@ -64,6 +64,8 @@ pub(super) struct Space {
     is_memory_exhausted: bool,
     /// The groups that reject new data because they need this member (rule 5).
     pub(super) blocked_groups: BTreeSet<GroupId>,
+    /// The other groups, while the memory is exhausted. This member falls behind in them.
+    pub(super) ignored_groups: BTreeSet<GroupId>,
     /// The groups whose leaders keep data outside the log, as of the last measurement of the memory.
     with_unreplicated_data: Vec<GroupId>,
 }
@@ -131,7 +133,7 @@ impl Space {
 
     /// Whether this member falls behind in `group` for lack of memory, even if other groups need it (rule 5).
     pub(super) fn ignores_group(&self, group: GroupId) -> bool {
-        self.is_memory_exhausted && !self.blocked_groups.contains(&group)
+        self.ignored_groups.contains(&group)
     }
 
     pub(super) fn report(&self, status: &mut Status) {
@@ -245,14 +247,21 @@ impl Replicator {
 
     /// Applies rule 5 to this member.
     fn review_blocked_groups(&mut self) {
-        let needing = self.slots.iter().filter(|(_, slot)| self.space.is_short_of_memory && self.is_needed_in(slot));
-        let groups: BTreeSet<_> = needing.map(|(group, _)| *group).collect();
+        let needing =
+            self.slots.iter().filter(|(group, slot)| self.space.is_short_of_memory && self.is_needed_in(**group, slot));
+        let mut groups: BTreeSet<_> = needing.map(|(group, _)| *group).collect();
+        // A leader finds its moves and the decisions of transactions in its own replica of group 0, so it must follow that.
+        if self.space.is_memory_exhausted && self.slots.values().any(|slot| slot.role.leads()) {
+            groups.insert(FIRST_GROUP);
+        }
         if !groups.is_subset(&self.space.blocked_groups) {
             tracing::warn!(
                 ?groups,
                 "these groups reject new data, because they need this member and it is short of memory"
             );
         }
+        let ignored = self.slots.keys().filter(|group| self.space.is_memory_exhausted && !groups.contains(group));
+        self.space.ignored_groups = ignored.copied().collect();
         self.space.blocked_groups = groups;
     }
 
@@ -269,11 +278,12 @@ impl Replicator {
     }
 
     /// Whether this member leads the group, or votes in it while the peers that can stand in for it are not a quorum.
-    fn is_needed_in(&self, slot: &ReplicaSlot) -> bool {
+    fn is_needed_in(&self, group: GroupId, slot: &ReplicaSlot) -> bool {
+        let level = if self.space.ignores_group(group) { MemoryLevel::Stuck } else { MemoryLevel::Short };
         let config = slot.replica.view().config;
         let can_stand_in = |replica| {
             let peer = slot.aliases.disk_of(replica).filter(|disk| *disk != self.node);
-            peer.is_some_and(|peer| self.peers.can_stand_in(peer, self.space.pressure.own_memory))
+            peer.is_some_and(|peer| self.peers.can_stand_in(peer, level))
         };
         let votes = config.is_voter(slot.aliases.own().unwrap_or(self.node));
         slot.role.leads() || (votes && !config.is_commit_quorum(can_stand_in))

@@ -119,7 +119,11 @@ impl Frontend {
             voters: row.voters().collect(),
             is_moving: row.is_moving(),
             bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
-            memory_bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.memory_bytes),
+            // The stores only estimate their memory, so a quarter is added for the allocator's overhead.
+            memory_bytes: self
+                .gossip
+                .of(*id, self.leads(*id))
+                .map_or(0, |it| it.memory_bytes.saturating_add(it.memory_bytes / 4)),
         };
         let members = &self.state.members[..];
         let table = &*self.state.placement;

@@ -90,7 +90,7 @@ impl Overview<'_> {
         let first = FIRST_DATA_GROUP.0 + self.table.added_groups();
         let new = (first..first + total.saturating_sub(existing)).map(|n| Group { id: GroupId(n), ..Group::default() });
         let groups: Vec<_> = old.chain(new).collect();
-        let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced(None);
+        let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced();
         let new = plan.changes().filter(|(group, _)| !self.table.rows.contains_key(group));
         let mut targets: Vec<_> = new.map(|(group, disks)| self.target(group, disks)).collect();
         targets.sort_by_key(|target| target.group);
@@ -222,7 +222,7 @@ impl Overview<'_> {
     fn plan(&self) -> Plan<'_> {
         let plan = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
         // While an operator has paused the planner, it makes only the necessary moves.
-        if self.table.throttle.is_paused { plan } else { plan.balanced(None) }
+        if self.table.throttle.is_paused { plan } else { plan.balanced() }
     }
 }
 

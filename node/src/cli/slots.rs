@@ -237,9 +237,10 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
     }
 }
 
-const CROSS_SLOT_RULES: [&str; 2] = [
+const CROSS_SLOT_RULES: [&str; 3] = [
     "A script, or a command outside MULTI, will fail with CROSSSLOT unless its keys share a {tag}, on both Redis ports.",
     "SWAPDB and SORT with patterns will fail. KEYS, SCAN, DBSIZE and FLUSHDB will not be atomic, and fail in MULTI.",
+    "In memory databases, a MULTI without a shared {tag} will allow only GET, SET and deletions.",
 ];
 /// Groups that were just added have no leader for this long, which needs no explanation.
 const FIRST_ELECTION_TIME: Duration = Duration::from_secs(3);

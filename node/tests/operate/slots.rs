@@ -106,18 +106,18 @@ fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
         let harmless = "SET a 1;MGET {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;SELECT 8;MULTI;MSET a 1 b 2;EXEC";
         assert!(!call(&cluster, member, &format!("{harmless};{}", script("{a}2"))).contains("-ERR"));
     }
-    call(&cluster, first, "MGET a b");
+    call(&cluster, first, "MGET a b;MULTI;INCR a;EXPIRE b 9;EXEC");
     call(&cluster, second, "SELECT 8;DEL a b;MULTI;DBSIZE;EXEC");
     call(&cluster, third, &format!("SELECT 8;{}", script("b")));
 
-    for (member, expected) in [(first, 1.0), (second, 2.0), (third, 1.0)] {
+    for (member, expected) in [(first, 2.0), (second, 2.0), (third, 1.0)] {
         let endpoint = &cluster.endpoints()[member];
         let counted = || runtime().block_on(metric(endpoint, "triune_redis_cross_slot_requests_total"));
         until("the requests are counted", || (counted() >= Some(expected)).then_some(()));
     }
     let plan = run(&cluster, second, "slots spread --dry-run").unwrap();
     assert!(
-        plan.contains("seen 4 requests that would fail: dbsize, del, mget, scripts with undeclared keys."),
+        plan.contains("seen 5 requests that would fail: dbsize, del, mget, multi, scripts with undeclared keys."),
         "{plan}"
     );
     assert!(plan.contains("the failure of 1 member now, and of 1 afterwards"), "{plan}");

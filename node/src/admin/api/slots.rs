@@ -143,9 +143,11 @@ impl State {
         if let Some(Group { group, voters, .. }) = [source, target].into_iter().find(|group| group.leader.is_none()) {
             return Some(format!("group {group} has no leader; start its voters: {}", voters.join(", ")));
         }
-        let leader = self.groups.members.iter().find(|member| Some(&member.name) == target.leader.as_ref())?;
-        (leader.spare_memory_bytes == Some(0)).then(|| {
-            format!("{} leads group {} and is short of memory; delete data, or give it more", leader.name, target.group)
+        let short = self.groups.members.iter().filter(|member| member.spare_memory_bytes == Some(0));
+        let short = Vec::from_iter(short.map(|member| member.name.clone()).filter(|name| target.voters.contains(name)));
+        let is_blocked = short.contains(target.leader.as_ref()?) || 2 * short.len() >= target.voters.len();
+        is_blocked.then(|| {
+            format!("group {} is short of memory on {}; delete data, or add memory", target.group, short.join(", "))
         })
     }
 }

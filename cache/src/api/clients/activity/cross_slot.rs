@@ -14,10 +14,15 @@ impl Clients {
     #[inline]
     pub(crate) fn count_if_cross_slot(&mut self, conn: &Connection, command: &Command, args: &[&[u8]], in_multi: bool) {
         let is_cross_slot =
-            if in_multi { is_cross_slot_in_multi(conn, command, args) } else { command.needs_several_slots(args) };
+            if in_multi { is_cross_slot_in_multi(command, args) } else { command.needs_several_slots(args) };
         if is_cross_slot && conn.client.mode == Mode::Standalone {
             count(&mut self.counters, command.name, 1);
         }
+    }
+
+    /// Counts a transaction that has keys of several slots, and a command that a commit across groups rejects.
+    pub(crate) fn count_cross_slot_multi(&mut self) {
+        count(&mut self.counters, "multi", 1);
     }
 
     /// Counts scripts that have used keys outside the slot of their declared ones.
@@ -29,9 +34,8 @@ impl Clients {
 }
 
 /// A transaction can divide most commands among the groups, but no script, and no command on all keys.
-fn is_cross_slot_in_multi(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
-    let can_be_divided = || !command.runs_script() && command.fits_transaction(conn.db, conn.classes);
-    command.reaches_any_key(args) || (!can_be_divided() && command.needs_several_slots(args))
+fn is_cross_slot_in_multi(command: &Command, args: &[&[u8]]) -> bool {
+    command.reaches_any_key(args) || (command.runs_script() && command.needs_several_slots(args))
 }
 
 fn count(counters: &mut Counters, example: &'static str, requests: u64) {

@@ -29,6 +29,7 @@ use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
 use crate::model::error::DISCARDED;
 use crate::model::partition::SlotMap;
+use crate::model::slot::has_several_slots;
 use crate::store::txn::Watched;
 use crate::{Batch, Class, Command, Flags, Watch, encode_request, slot};
 
@@ -328,6 +329,9 @@ impl Clients {
 
         // `multi` stays set, which tells the handlers that they must not wait.
         let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
+        if conn.client.mode == Mode::Standalone && needs_one_group(conn, &commands) {
+            self.count_cross_slot_multi();
+        }
         conn.reply().array(commands.len());
         for (index, ((command, args), position)) in commands.iter().zip(mem::take(&mut plan.positions)).enumerate() {
             if let Some(action) = denied.get(&index) {
@@ -519,6 +523,20 @@ impl Part {
         self.count += 1;
         self.count - 1
     }
+}
+
+/// Whether the transaction has keys of several slots, and would be rejected if they were in different groups.
+fn needs_one_group(conn: &Connection, commands: &[(&'static Command, Vec<Bytes>)]) -> bool {
+    let mut db = conn.db;
+    let has_unsupported = commands.iter().any(|(command, args)| {
+        if command.name == "select" {
+            db = selected(conn, command, &slices(args)).unwrap_or(db);
+        }
+        let is_committed = Route::of(command, db, conn) != Route::Here && command.group() != "pubsub";
+        is_committed && unsupported_reason(command, db, conn.classes).is_some()
+    });
+    let keys = commands.iter().flat_map(|(command, args)| Vec::from_iter(command.keys(&slices(args))));
+    has_unsupported && has_several_slots(keys.chain(conn.watches.iter().map(|watch| &*watch.key)))
 }
 
 /// Returns the database if the command is a valid `SELECT`.

@@ -52,7 +52,7 @@ pub struct SpanningClients {
     is_alone: bool,
     uses_memory: bool,
     last_token: u64,
-    moves: usize,
+    has_goal: bool,
     /// By token.
     pub drivers: BTreeMap<u64, Driver>,
     /// Each call's token, and its place in the round.
@@ -108,7 +108,7 @@ impl SpanningClients {
             rng,
             is_alone,
             last_token: 0,
-            moves: 0,
+            has_goal: false,
             drivers: BTreeMap::new(),
             calls: BTreeMap::new(),
             gets: BTreeMap::new(),
@@ -131,32 +131,34 @@ impl SpanningClients {
         Self { history, drivers, calls, gets, has_faults: false, ..self }
     }
 
-    /// The first moves spread the tags over the `data_groups`, and the later ones are rare.
+    /// Returns a map that has all slots, or only the tags, in the `data_groups`. If they are fewer than the tags, group 0
+    /// may keep some.
+    pub fn first_goal(&mut self, data_groups: &[GroupId]) -> SlotMap {
+        self.has_goal = true;
+        if self.is_alone && self.rng.coin() {
+            return SlotMap::default().spread(data_groups);
+        }
+        TAGS.iter().zip(data_groups).fold(SlotMap::default(), |map, (tag, group)| map.with(span_of(tag, *group)))
+    }
+
+    /// Sets the first goal once there are `data_groups`. Later moves are rare.
     pub fn move_slots(&mut self, data_groups: &[GroupId]) -> Option<Call> {
         let any_data_group = *self.rng.pick(data_groups)?;
-        let assign = |tag: &str, group| {
-            let slot = triune_cache::slot(tag.as_bytes());
-            partition::Step::Assign(Span::new(slot..=slot, group))
-        };
         let spread = |groups: &[GroupId]| partition::Step::SetGoal(SlotMap::default().spread(groups));
-        let step = if self.moves == 0 && self.is_alone && self.rng.coin() {
-            self.moves = TAGS.len() - 1;
-            spread(data_groups)
-        } else if let Some(tag) = TAGS.get(self.moves) {
-            assign(tag, data_groups.get(self.moves).copied().unwrap_or(FIRST_GROUP))
+        let step = if !self.has_goal {
+            partition::Step::SetGoal(self.first_goal(data_groups))
         } else if self.has_faults && self.rng.below(60) == 0 {
             let tag = self.rng.pick(&TAGS)?;
-            match self.rng.below(if self.is_alone { 6 } else { 3 }) {
-                0 => assign(tag, FIRST_GROUP),
-                1 | 2 => assign(tag, any_data_group),
-                3 => spread(data_groups),
-                4 => spread(&[any_data_group]),
+            match self.rng.below(if self.is_alone { 7 } else { 4 }) {
+                0 => partition::Step::Assign(span_of(tag, FIRST_GROUP)),
+                1..4 => partition::Step::Assign(span_of(tag, any_data_group)),
+                4 => spread(data_groups),
+                5 => spread(&[any_data_group]),
                 _ => spread(&[FIRST_GROUP]),
             }
         } else {
             return None;
         };
-        self.moves += 1;
         Some(Call::write(Op::Step(step)))
     }
 
@@ -443,6 +445,11 @@ impl History {
         require(count.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a count has two writers")?;
         require(self.found.get(&token).is_none_or(|min| count >= Some(*min)), "a stale read of the memory class")
     }
+}
+
+fn span_of(tag: &str, group: GroupId) -> Span {
+    let slot = triune_cache::slot(tag.as_bytes());
+    Span::new(slot..=slot, group)
 }
 
 /// Reads the last writer's token from the key-value store, and replaces it in the success branch.

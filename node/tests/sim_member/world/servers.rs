@@ -253,7 +253,7 @@ impl Simulation {
             }
             Effect::Resign(group) => self.tell_member(n, Request::Resign(group)),
             Effect::DurablePolicy(_) => unreachable!("no simulated client sets a policy"),
-            Effect::Warn(_) => {}
+            Effect::Warn(_) | Effect::Synced(_) => {}
             other => return Err(format!("no client asks for {other:?}")),
         }
         Ok(())

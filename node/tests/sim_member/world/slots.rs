@@ -1,6 +1,6 @@
 //! The short seeds in which all slots move between group 0 and the data groups, and what every seed observes of the slots.
 //!
-//! A short seed begins without clients or faults, until its data groups have leaders. Its clients are those of the Redis
+//! A short seed begins without clients or faults, until its data groups have slots. Its clients are those of the Redis
 //! servers, and the transactions across groups. Besides their own checks, it requires after the faults:
 //!
 //! 1. Each kind of client writes again.
@@ -9,9 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::partition::{Layout, SlotMap};
+use triune_cache::partition::{Layout, SlotMap, Step};
+use triune_cache::store::Op;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
-use triune_member::api::{FIRST_GROUP, Request};
+use triune_member::api::{Call, FIRST_GROUP, Request};
 use triune_member::testing::Member;
 use triune_sim::{Chaos, Counters, FaultClass, NetConfig, Ppm, Rng, Swarm};
 use triune_storage::Position;
@@ -119,10 +120,10 @@ impl SlotView {
     }
 }
 
-/// Draws faults that are frequent enough for a short seed.
+/// Draws faults of which at least one kind interrupts a member.
 pub(super) fn draw_swarm(rng: &mut Rng) -> Swarm {
     loop {
-        let swarm = Swarm::draw(rng, &FAULTS, Nanos::from_millis(150));
+        let swarm = Swarm::draw(rng, &FAULTS, Nanos::from_millis(400));
         let interruptions = [FaultClass::Kill, FaultClass::PowerLoss, FaultClass::Partition, FaultClass::Pause];
         if interruptions.iter().any(|class| swarm.strength(*class) != Ppm::NEVER) {
             return swarm;
@@ -133,7 +134,7 @@ pub(super) fn draw_swarm(rng: &mut Rng) -> Swarm {
 impl Simulation {
     /// Runs a short seed, with at least `steps` steps under faults.
     pub(super) fn live_with_slots(&mut self, steps: u64) -> Result<(), String> {
-        self.start_data_groups()?;
+        self.place_slots()?;
 
         for event in [Ev::SpanningClient, Ev::RedisClient, Ev::Listener, Ev::Signals, Ev::ScriptClient] {
             self.events.push(self.now, event);
@@ -178,7 +179,8 @@ impl Simulation {
         })
     }
 
-    fn start_data_groups(&mut self) -> Result<(), String> {
+    /// Starts the members, adds the data groups, and moves the first slots there.
+    fn place_slots(&mut self) -> Result<(), String> {
         self.quiet = true;
         (0..self.nodes.len()).try_for_each(|n| self.start(n))?;
         self.events.push(self.now, Ev::Mover);
@@ -187,6 +189,11 @@ impl Simulation {
             let led = BTreeSet::from_iter((0..w.nodes.len()).flat_map(|n| w.groups_led_by(n)));
             Ok(led.len() > w.moves.total as usize)
         })?;
+        let data_groups = self.groups().split_off(1);
+        let clients = self.spanning.as_mut().expect("this workload has them");
+        let goal = clients.first_goal(&data_groups);
+        self.call_member(0, Call::write(Op::Step(Step::SetGoal(goal.clone()))));
+        self.expect("the first slots move", Nanos::from_secs(60), |w| Ok(w.servers[&0].slots.map == goal))?;
         self.quiet = false;
         Ok(())
     }

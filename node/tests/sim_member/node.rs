@@ -253,6 +253,8 @@ impl Node {
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
             list.cache.turn_budget = triune_cache::Budget(4_000);
         }
+        // The stores of a data group get their settings from the list that reads their rows.
+        self.files.list = list.list();
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let mut addrs = ClientAddrs::default();
         if let Some(zone) = self.zone {
@@ -269,7 +271,7 @@ impl Node {
             version: "0.1.0".into(),
             version_max: triune_member::ClusterVersion::NEWEST,
             wall_ms,
-            stores: list.list(),
+            stores: self.files.list.clone(),
             limits,
             protocols: protocols(),
             first: FirstGroup { replica, recovered, store: self.files.first.clone() },

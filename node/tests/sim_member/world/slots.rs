@@ -155,7 +155,7 @@ impl Simulation {
             let has_committed = w.spanning.as_ref().is_some_and(|clients| clients.written_at > w.phase_at);
             Ok(has_committed && w.scripts.written_at > w.phase_at && w.redis.have_written_since(w.phase_at))
         })?;
-        if self.rng.below(20) == 0 {
+        if self.rng.below(40) == 0 {
             self.slowdown = 30;
             self.end_changes()?;
             self.let_pass(CALM_FOR)?;

@@ -87,17 +87,18 @@ fn a_member_that_was_down_receives_only_the_records_that_it_lacks() {
 
 #[test]
 fn a_member_is_not_ready_until_every_group_has_caught_up() {
-    // The 3 MB of group 2000 would take five minutes. Group 0 has far less.
-    let flags = ["--consensus-snapshot-entries=1", "--consensus-snapshot-rate=10000"];
+    let flags = ["--consensus-snapshot-entries=1"];
     let (mut cluster, mut written) =
         (Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags), Default::default());
     for (topic, group) in TOPICS {
         create(&cluster, topic, group);
     }
+    // At the lowest rate, the 30 MB of group 2000 take half a minute. Group 0 is not throttled.
+    cluster.command_succeeds("group throttle 1MiB");
     write(&cluster, &mut written, [0, 1, 0], 3);
     cluster.kill(2);
     until("group 2000 has a leader", || command(&cluster, "consume second", "").ok());
-    (0..3).for_each(|_| write(&cluster, &mut written, [0, 10, 0], 2));
+    (0..3).for_each(|_| write(&cluster, &mut written, [0, 100, 0], 2));
     cluster.launch(2);
     let (runtime, endpoint) = (crate::runtime(), cluster.endpoints().remove(2));
     let readiness = || runtime.block_on(crate::monitoring::page(&endpoint, "/readyz"));
@@ -116,13 +117,13 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     until("it is behind in group 2000", || (counts(client, "second") == [3, 2, 0]).then_some(()));
 
     cluster.kill_all();
-    cluster.flag("--consensus-snapshot-rate=0");
     (0..3).for_each(|member| cluster.launch(member));
+    cluster.command_succeeds("group throttle 64MiB");
     until("it is ready", || {
         std::net::TcpStream::connect(&endpoint).ok()?;
         (readiness().0 == 200).then_some(())
     });
-    let records = connect(&cluster, 2).fetch("second", 30, 0);
+    let records = connect(&cluster, 2).fetch("second", 300, 0);
     assert_eq!(records.unwrap().last(), written[1].last());
 }
 

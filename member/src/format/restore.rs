@@ -96,6 +96,13 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
     Ok(batch)
 }
 
+/// Lets the clock of detached rows start at `log_ms` or later.
+pub(crate) fn raise_time(rows: &dyn OrderedStore, log_ms: u64) -> Result<(), StateError> {
+    let mut applied = AppliedState::read(&*rows.view()?)?.ok_or_else(missing_applied_state)?;
+    applied.stamp_ms = applied.stamp_ms.max(log_ms);
+    Ok(rows.commit(StoreBatch { ops: vec![applied.row()] })?)
+}
+
 /// Whether the cluster of these rows of group 0 has [short revisions](crate::store::Jump::ahead_of_revision). An export
 /// without the applied state must record that, or its restore could give lower revisions than that of a backup.
 ///

@@ -86,9 +86,10 @@ pub struct Origin {
     pub name: String,
     /// `None` for data of another system, such as an etcd snapshot.
     pub cluster: Option<ClusterId>,
-
     /// All data groups, also those that this initial member does not get.
     pub data_groups: Vec<GroupId>,
+    /// The log time of a cut, or else 0. The last entry of group 0 can be much older than those of the data groups.
+    pub cut_log_ms: u64,
 }
 
 impl Origin {
@@ -97,8 +98,8 @@ impl Origin {
         Self {
             name: format!("archive {cluster} cut {}", cut.key.log_ms),
             cluster: Some(cluster),
-
             data_groups: cut.data_groups().collect(),
+            cut_log_ms: cut.key.log_ms,
         }
     }
 
@@ -122,6 +123,7 @@ impl Origin {
         let changes = restore::detach(&*rows.view()?, None, rewind)?;
         rows.commit(changes)?;
         if group == FIRST_GROUP {
+            restore::raise_time(rows, self.cut_log_ms)?;
             initial_placement::reserve(rows, self.data_groups.iter().copied())?;
             if let Some(parent) = self.cluster {
                 initial_placement::set_parent(rows, parent)?;

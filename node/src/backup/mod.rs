@@ -66,7 +66,12 @@ impl Verified {
         Ok(match self {
             Self::Triune(backup) => backup.restore(file, destination)?,
             Self::Etcd(checksum) => {
-                let origin = Origin { name: format!("sha256 {checksum}"), cluster: None, data_groups: Vec::new() };
+                let origin = Origin {
+                    name: format!("sha256 {checksum}"),
+                    cluster: None,
+                    data_groups: Vec::new(),
+                    cut_log_ms: 0,
+                };
                 destination.fill(&origin, |files| Ok(etcd::import(file, &*files.rows(FIRST_GROUP)?)?))?
             }
         })

@@ -76,6 +76,7 @@ impl BackupFile {
             name: format!("sha256 {}", self.checksum),
             cluster: Some(self.header.cluster),
             data_groups: self.header.all_groups().into_iter().filter(|group| is_data_group(*group)).collect(),
+            cut_log_ms: 0,
         }
     }
 

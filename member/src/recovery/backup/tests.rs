@@ -82,6 +82,6 @@ async fn a_backup_has_an_applications_store_in_a_data_group() {
 /// Members with equal lines form a cluster, and these would jump to different revisions.
 #[test]
 fn a_restore_is_described_differently_than_by_release_0_3() {
-    let origin = Origin { name: "sha256 00".into(), cluster: None, data_groups: Vec::new() };
+    let origin = Origin { name: "sha256 00".into(), cluster: None, data_groups: Vec::new(), cut_log_ms: 0 };
     assert_ne!(origin.describe(7, Rewind::default()), "sha256 00 revision 7 groups 1");
 }

@@ -4,7 +4,8 @@
 //!
 //! 1. Every coordinator aborts its ongoing transactions, as if they had timed out.
 //! 2. The messages of the global groups are delivered. They carry the outcomes of transactions, and committed offsets.
-//!    Afterwards no group has a branch or a pending offset, and no message needs a coordinator in another group.
+//!    A branch that remains has lost its outcome in a recovery, and is aborted. Afterwards no group has a pending offset,
+//!    and no message needs a coordinator in another group.
 //! 3. The coordinators' rows move.
 //!
 //! The messages stay in their outboxes. The new cluster trims them as usual, once it has the receipts.
@@ -18,7 +19,7 @@ use triune_transport::Nanos;
 
 use super::{Limits, MqStore};
 use crate::consumer_group::rows::Key;
-use crate::transaction::LocalState;
+use crate::transaction::{Coordinator, LocalState};
 use crate::{FIRST_DATA_GROUP, tables};
 
 /// The queue of one group, loaded from its rows.
@@ -41,6 +42,10 @@ pub(super) fn convert(groups: &[RestoredGroup]) -> Result<(), StateError> {
         }
     }
 
+    for group in &mut all {
+        group.transact(|coordinator, local| coordinator.branches.abort_all(local));
+    }
+
     let (first, others) = all.split_first_mut().expect("every backup has group 0");
     // This flush comes first, because its deletions must not remove a row that moves here.
     first.flush()?;
@@ -59,11 +64,11 @@ fn abort_transactions(global: &mut [Loaded<'_>]) {
     for other in &*others {
         first.store.queue.skip_producer_ids_of(&other.store.queue);
     }
-    first.abort_transactions();
+    first.transact(Coordinator::abort_all);
     for other in others {
         // An abort issues a new id to a producer whose epochs are used up.
         other.store.queue.skip_producer_ids_of(&first.store.queue);
-        other.abort_transactions();
+        other.transact(Coordinator::abort_all);
         first.store.queue.skip_producer_ids_of(&other.store.queue);
     }
 }
@@ -73,14 +78,15 @@ impl<'a> Loaded<'a> {
         let setup = Setup { group: group.id, now: Nanos::ZERO, election_min: Nanos::ZERO };
         let mut store = MqStore::new(MqStore::load(&group.rows)?, &Limits::default(), &setup);
         store.queue.set_wall_offset(group.time.wall_offset_ms);
+        store.transactions.coordinator.branches.has_several_coordinators = true;
         Ok(Self { group, store })
     }
 
-    fn abort_transactions(&mut self) {
+    fn transact<R>(&mut self, step: impl FnOnce(&mut Coordinator, &mut LocalState<'_>) -> R) -> R {
         let MqStore { queue, consumer_groups, transactions, .. } = &mut self.store;
         let stamp_ms = self.group.time.log_ms;
         let mut local = LocalState { queue, consumer_groups: &mut consumer_groups.coordinator, stamp_ms };
-        transactions.coordinator.abort_all(&mut local);
+        step(&mut transactions.coordinator, &mut local)
     }
 
     fn receive_from(&mut self, sender: &Self) {
@@ -139,9 +145,10 @@ mod tests {
 
     use super::*;
     use crate::consumer_group::{self, ConsumerGroupReply};
+    use crate::queue::groups::message::Message;
     use crate::transaction::{self, Action, Producer, Sender, TransactionReply};
     use crate::wire::{OffsetFetchRequest, TopicPartitions};
-    use crate::{Append, Batch, CommitOffset, Fetch, FetchPartition, NewTopic, Plan, RawRecord, Sequence, Txn};
+    use crate::{Append, Batch, CommitOffset, Fetch, FetchPartition, Marker, NewTopic, Plan, RawRecord, Sequence, Txn};
 
     /// Three global groups. Partition n of the topic `t` is in group n.
     fn global_groups() -> Vec<RestoredGroup> {
@@ -162,14 +169,11 @@ mod tests {
         result
     }
 
-    fn transact<R>(
-        group: &RestoredGroup,
-        step: impl FnOnce(&mut transaction::Coordinator, &mut LocalState<'_>) -> R,
-    ) -> R {
-        change(group, |MqStore { queue, consumer_groups, transactions, .. }| {
-            let mut local = LocalState { queue, consumer_groups: &mut consumer_groups.coordinator, stamp_ms: 1 };
-            step(&mut transactions.coordinator, &mut local)
-        })
+    fn transact<R>(group: &RestoredGroup, step: impl FnOnce(&mut Coordinator, &mut LocalState<'_>) -> R) -> R {
+        let mut loaded = Loaded::new(group).unwrap();
+        let result = loaded.transact(step);
+        loaded.flush().unwrap();
+        result
     }
 
     fn deliver_from_first(groups: &[RestoredGroup]) {
@@ -207,6 +211,30 @@ mod tests {
         producer
     }
 
+    /// Returns the end of partition 2, and the number of its aborted transactions.
+    fn end_and_aborts(groups: &[RestoredGroup]) -> (i64, usize) {
+        let partitions = vec![FetchPartition { topic: "t".into(), partition: 2, offset: 0, bytes_max: usize::MAX }];
+        let fetch = Fetch { partitions, bytes_max: usize::MAX, read_committed: true, ..Fetch::default() };
+        let fetched = change(&groups[2], |store| store.queue.fetch(&fetch).finish().remove(0).unwrap());
+        (fetched.high_watermark, fetched.aborted.len())
+    }
+
+    #[test]
+    fn a_commit_in_flight_survives_the_aborts_of_another_coordinator() {
+        let groups = global_groups();
+        let Producer { id: producer_id, epoch } = begin_in_group_1(&groups);
+        for (key, _) in Loaded::new(&groups[1]).unwrap().rows(tables::TRANSACTIONS).unwrap() {
+            groups[1].rows.commit(StoreBatch { ops: vec![(tables::TRANSACTIONS, key, None)] }).unwrap();
+        }
+        let commit = Message::End("id".into(), Marker { producer_id, epoch, commit: true });
+        change(&groups[1], |store| store.queue.send(2, &commit));
+        change(&groups[0], |store| store.queue.send(2, &Message::AbortAll));
+
+        convert(&groups).unwrap();
+
+        assert_eq!(end_and_aborts(&groups), (2, 0));
+    }
+
     #[test]
     fn the_committed_offsets_of_all_groups_move_to_group_0() {
         let groups = global_groups();
@@ -241,10 +269,7 @@ mod tests {
 
         convert(&groups).unwrap();
 
-        let partitions = vec![FetchPartition { topic: "t".into(), partition: 2, offset: 0, bytes_max: usize::MAX }];
-        let fetch = Fetch { partitions, bytes_max: usize::MAX, read_committed: true, ..Fetch::default() };
-        let fetched = change(&groups[2], |store| store.queue.fetch(&fetch).finish().remove(0).unwrap());
-        assert_eq!((fetched.high_watermark, fetched.aborted.len()), (2, 1), "a record and a marker");
+        assert_eq!(end_and_aborts(&groups), (2, 1), "a record and a marker");
         let reply = act(&groups[0], Producer::default(), Action::Init { timeout_ms: 60_000 });
         assert!(
             matches!(reply, TransactionReply::Producer(new) if new.id == old.id && new.epoch > old.epoch),

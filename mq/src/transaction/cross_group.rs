@@ -33,6 +33,7 @@ impl Delivery {
                 Some(Message::Subtransaction(subtransaction)) => {
                     subtransaction.arrive(local.queue, local.consumer_groups, position, local.stamp_ms)
                 }
+                Some(Message::AbortAll) if transactions.branches.has_several_coordinators => {}
                 Some(Message::AbortAll) => transactions.branches.abort_all(local),
                 Some(Message::Recovered(lost)) => {
                     // A recovered data group may have lost the abort of a branch, which is its part of a transaction.
@@ -91,7 +92,7 @@ impl LocalState<'_> {
         }
     }
 
-    /// Aborts the transactions that this group coordinates, because the recovered group may have lost their records.
+    /// Reacts to the recovery of a group. Group 0 aborts all transactions, because that group may have lost their records.
     fn on_recovered(&mut self, transactions: &mut Coordinator) {
         transactions.abort_all(self);
         self.queue.on_recovered();

@@ -110,7 +110,6 @@ impl Recorder {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
         };
-
         let role = status.as_ref().map_or(Role::Unknown, |status| match status.role {
             api::Role::Leader => Role::Leader,
             api::Role::Follower => Role::Follower,

@@ -119,7 +119,6 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     // A directory that was restored for one initial member must not start as another.
     let share = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
     restore::check_share(disk, share)?;
-
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
     // the empty name, which no member has. So only members that restored the same backup form one.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
@@ -192,7 +191,6 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
              all data directories"
         )));
     }
-
     identity.initial_cluster = initial_cluster;
     identity.protocols = configured;
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))?;
@@ -460,7 +458,6 @@ pub(super) fn open(
         .map_err(|error| state_failed(FIRST_GROUP, &error))?;
     let (applied, members) =
         read_state(&**files.get(FIRST_GROUP)).map_err(|error| state_failed(FIRST_GROUP, &error))?;
-
     let has_lost_members = members.is_empty() && (stream.base.index > Index::ZERO || is_first_missing);
     let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
     Ok(Stored { wal, logs, files, members, has_lost_members })

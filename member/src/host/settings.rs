@@ -33,7 +33,6 @@ pub struct Settings {
     /// Whether an initial member forms its cluster in spite of `join`, once every address in `join` has reported that
     /// it has no cluster. Default false.
     pub join_or_form: bool,
-
     /// How the logs are replicated.
     pub consensus: ConsensusSettings,
     /// How the logs are written.
@@ -58,7 +57,6 @@ impl Settings {
             initial_cluster,
             join: Vec::new(),
             join_or_form: false,
-
             consensus: ConsensusSettings::default(),
             storage: StorageSettings::default(),
             limits: LimitValues::default(),
@@ -76,7 +74,6 @@ impl Settings {
         ensure(!self.name.is_empty(), "node.name", "a name")?;
         ensure(!self.peer_addr.is_empty(), "node.initial_cluster", "a list that includes this member")?;
         ensure(are_unique, "node.initial_cluster", "another name and address for each member")?;
-
         ensure(SEGMENT_BYTES.contains(&storage.segment_bytes), "storage.segment_size", SEGMENT_SIZES)?;
         ensure(consensus.snapshot_entries > 0, "consensus.snapshot_entries", "a positive integer")?;
         ensure(!consensus.heartbeat_interval.is_zero(), "consensus.heartbeat_interval", "a positive duration")?;

@@ -44,7 +44,6 @@ impl Host {
         let Some(parent) = promoted_from(&*self.disk) else { return };
         let archive = Archive::new(bucket, parent);
         let member_client = Arc::clone(&self.member_client);
-
         let has_lag_max = self.archive.as_ref().is_some_and(|settings| !settings.lag_max.is_zero());
         let status = Arc::clone(&self.metrics.archive);
         self.spawn(async move {

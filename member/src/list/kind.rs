@@ -35,7 +35,6 @@ pub(super) struct Constants {
     pub(super) scattered_tables: &'static [Table],
     pub(super) file_tables: &'static [Table],
     pub(super) in_every_group: bool,
-
     pub(super) wait_max: Nanos,
     pub(super) write_bytes_min: usize,
     pub(super) is_multiplexed: bool,
@@ -92,7 +91,6 @@ impl<E: LeaderState> Typed<E> {
             scattered_tables: E::SCATTERED_TABLES,
             file_tables: E::FILE_TABLES,
             in_every_group: E::IN_EVERY_GROUP,
-
             wait_max: E::WAIT_MAX,
             write_bytes_min: E::WRITE_BYTES_MIN,
             is_multiplexed: E::IS_MULTIPLEXED,

@@ -435,7 +435,6 @@ pub enum Space {
 pub struct Setup {
     /// The group that the store belongs to.
     pub group: GroupId,
-
     /// The member's monotonic clock.
     pub now: Nanos,
     /// The shortest election timeout.

@@ -205,7 +205,6 @@ impl SystemStore {
         at: Index,
     ) {
         self.tables.apply_config(config, about, at);
-
         self.version += 1;
         self.answer_changes(cx);
     }

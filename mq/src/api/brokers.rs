@@ -38,7 +38,6 @@ pub(super) struct Brokers {
     pub(super) dead: Vec<MetadataResponseBroker>,
     /// The broker that is advertised for group 0, and as the controller.
     pub(super) preferred: MetadataResponseBroker,
-
     /// The broker to advertise for each data group, or `None` if none of its voters is running.
     data_leaders: BTreeMap<GroupId, Option<i32>>,
     /// The leader of group 0, if its probe has failed.
@@ -59,7 +58,6 @@ impl KafkaApi {
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
         timeout(LEADER_WAIT_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
-
         match timeout(LEADER_WAIT_MAX, self.member_client.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),

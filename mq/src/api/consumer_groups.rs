@@ -397,7 +397,6 @@ impl KafkaApi {
         if let Err(code) = permissions.consumer_group(AclOperation::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
-
         let wait = match consumer_group_result(self.write(requests::change_consumer_group(op)).await) {
             ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
             reply => return reply,

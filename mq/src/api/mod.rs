@@ -92,7 +92,6 @@ use self::progress::Progress;
 use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
 use self::warnings::RecentWarnings;
-
 use crate::config::Settings;
 use crate::store::requests::{QueueCall, QueueRead};
 use crate::store::{Op, QueueReply, limits};
@@ -124,7 +123,6 @@ struct KafkaApi {
     fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
-
     /// The data groups without a known leader, and since when.
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
@@ -159,7 +157,6 @@ impl KafkaApi {
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
             throttle: Throttle::new(member_client.gauges().max(limits::QUOTA_CLIENTS)),
             share_sessions: share::Sessions::new(member_client.gauges().max(limits::SHARE_SESSION_BYTES)),
-
             leaderless: Mutex::default(),
             removed: Mutex::default(),
             opened: Instant::now(),

@@ -27,7 +27,6 @@ pub(super) struct CrossGroup {
     pub(super) is_first: bool,
     /// How many data groups share this member's memory with this one, including itself.
     pub(super) hosted: usize,
-
     /// Each waiting response, with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
     /// The tickets in `undelivered` that have changed topics.
@@ -52,7 +51,6 @@ impl CrossGroup {
         Self {
             is_first: setup.group == FIRST_GROUP,
             hosted: 0,
-
             undelivered: BTreeMap::new(),
             topic_changes: BTreeMap::new(),
             arrivals: BTreeMap::new(),

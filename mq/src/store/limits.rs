@@ -22,7 +22,7 @@ triune_member::limits! {
         "Maximum number of partitions across all topics";
     DELAY_PARTITIONS [44] "mq.delay_partitions_max" 1_000,
         "Maximum number of partitions of all delay topics";
-    TOPIC_COPIES [45] "mq.topic_copies_max" 500_000, "Maximum number of topics times --groups";
+    TOPIC_COPIES [45] "mq.topic_copies_max" 500_000, "Maximum number of topics times groups";
     CLIENT_QUOTAS [46] "mq.client_quotas_max" 10_000, "Maximum number of client quotas";
     MEMBER_BYTES [47] "mq.members_bytes_max" 256 MiB,
         "Memory for the members of all consumer groups, and of all share groups";

@@ -144,7 +144,6 @@ pub enum QueueReply {
     Arrival(Vec<Option<i64>>),
     /// The response to [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
     Delivered,
-
     /// The plan of a fetch. The API finishes it, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The plan of a search for offsets.

@@ -128,7 +128,6 @@ impl Engine for MqStore {
         tables::EXTENTS,
         tables::OBJECTS,
     ];
-
     /// How long a request may wait. After a timeout, a producer without idempotence stores its records twice, so a long
     /// wait is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
@@ -289,7 +288,6 @@ impl Engine for MqStore {
                 self.report_request_seq(cx);
                 return self.execute(cx, origin, op, branch);
             }
-
             Op::Grow(data_count) => {
                 queue.grow_to(data_count, seed);
                 QueueReply::Layout(self.queue.layout())

@@ -165,7 +165,6 @@ impl Operation for Op {
                 let head = body.nested(|body| op.encode(body));
                 body.put_field(STAMPED, &Stamped(stamp, head));
             }
-
             Self::Grow(count) => body.put_field(GROW, &count),
             Self::Deliver(delivery) => {
                 body.put_field(DELIVER, &());
@@ -224,7 +223,6 @@ impl Operation for Op {
                 }
             }
             GROW => Self::Grow(u32::decode(field)?),
-
             DELIVER => Self::Deliver(Delivery::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?),
             TRIM => Self::Trim(Positions::decode(field)?),
             FREEZE => Freeze::decode(field).map(|Freeze(id, ms)| Self::Freeze { id, ms })?,
@@ -340,7 +338,6 @@ const CLEAN: u32 = 103;
 const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
 const TXN: u32 = 106;
-
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;
 const FREEZE: u32 = 111;

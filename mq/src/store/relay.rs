@@ -81,7 +81,6 @@ impl Relay {
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
     let now = groups.now();
-
     let hosted: Vec<_> = groups.hosted_data_groups().collect();
 
     let mut round = Round { groups: &*groups, relay: &first.relay, now, findings: Findings::default() };

@@ -6,7 +6,6 @@
 use triune_member::store::{Context, Jump, Rewound};
 
 use super::MqStore;
-
 use crate::transaction::{LocalState, RewindCause};
 
 impl MqStore {

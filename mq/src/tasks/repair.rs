@@ -12,7 +12,6 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use triune_member::MemberClient;
 use triune_member::host::Host;
-
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
 use crate::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};

@@ -17,7 +17,6 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::time::sleep;
 use triune_member::MemberClient;
 use triune_member::api::{RequestError, Time};
-
 use triune_transport::GroupId;
 
 use super::bucket::Client;

@@ -50,7 +50,6 @@ pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
             Ok(fill) => fill,
             Err(error) => return Ok(run::start::fail(&error)),
         };
-
         dev.fresh = true;
         for member in &mut dev.members {
             member.is_read_only = true;

@@ -77,7 +77,6 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let target = source.target(options.at)?;
     eprintln!("copying {} as of {}", source.archive.directory(), WallTime(target.key.wall_time_ms));
-
     let fill = move |dir: &Path| {
         let check = |files: &StateFiles| {
             let checked = tiered.check_groups(files);

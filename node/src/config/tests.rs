@@ -136,7 +136,6 @@ fn invalid_settings_are_rejected_with_advice() {
     start(&[evicts]).expect("the cluster may have memory databases already");
     rejected(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
     rejected(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
-
     rejected(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
     rejected(&[("consensus.protocol", "raft,3000=zab")], "raft,3000=zab", "from 2000 to 2255");
     rejected(&[("node.insecure", "yes")], "node.insecure", "true or false");

@@ -24,7 +24,6 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
         // With both `--join` and an explicit `--initial-cluster`, the member bootstraps a new cluster if no address in
         // `--join` has one.
         join_or_form: config.is_set("node.initial_cluster"),
-
         consensus: config.consensus.clone(),
         storage: config.storage.clone(),
         limits: config.limits.clone(),

@@ -115,7 +115,6 @@ fn open(Plan { config, member, stores, .. }: &Plan, url: &ArchiveUrl, disk: Arc<
         name: member.name.clone(),
         peer_addr: member.peer_addr.clone(),
         initial_cluster: member.initial_cluster.clone(),
-
         protocols: member.consensus.protocols.clone(),
         stores: stores.all.clone(),
         sources: config.sources.keys().cloned().collect(),

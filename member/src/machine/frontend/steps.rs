@@ -131,7 +131,6 @@ mod tests {
     fn leader(leaving: &[u64], row: Row) -> Frontend {
         let mut frontend = Frontend::new(FrontendConfig {
             node: NodeId(1),
-
             election_max: Nanos::from_secs(2),
             ..FrontendConfig::default()
         });

@@ -138,7 +138,7 @@ impl Replicator {
         self.cut_if_all_hold(turn);
     }
 
-    /// Rejects an attempt that is bound to fail, because it would delay the clients of the other groups for nothing.
+    /// Only the leader of group 0 makes cuts, one at a time, and only once it knows the time.
     fn check_can_cut(&self) -> Result<(), RequestError> {
         if !self.leads(FIRST_GROUP) || self.clocks.get().is_none() {
             return Err(RequestError::NotLeader);

@@ -221,7 +221,6 @@ impl Replicator {
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
             ToReplicator::Clock(message) => self.step_clocks(turn, message),
-
             ToReplicator::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
             ToReplicator::Erase(group) => self.erase_group(turn, group),
             ToReplicator::Close(group) => self.close_group(turn, group),

@@ -27,7 +27,6 @@ pub(super) struct Roster {
     built_from: Option<(u64, Index)>,
     /// The host has not received `members` yet.
     unpublished: bool,
-
     /// The placement table, as the host has received it.
     placement: Arc<Placement>,
     members: Arc<Vec<MemberRecord>>,
@@ -90,7 +89,6 @@ impl State {
         turn.queues.replicator.push_back(ToReplicator::Placement { index, first_voters, table });
         // A disk that joined later learns the initial configuration only from the first member table.
         self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").applied.config = config;
-
         Ok(())
     }
 

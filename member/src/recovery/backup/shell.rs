@@ -138,7 +138,6 @@ struct MemberIo {
     member_client: Arc<MemberClient>,
     relay: Arc<Relay>,
     stores: StoreList,
-
     /// The origin of [`BackupIo::now`].
     started: Instant,
 }

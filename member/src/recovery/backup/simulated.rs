@@ -59,7 +59,6 @@ pub enum BackupRequest {
 
 struct SimIo {
     stores: StoreList,
-
     context: Mutex<BackupContext>,
     requests: Mutex<Vec<BackupRequest>>,
 }

@@ -373,7 +373,6 @@ impl<'a> Follower<'a> {
         let mut archive = self.archive.clone();
         archive.retries = DOWNLOAD_RETRIES;
         let manifest = archive.manifest(cut)?;
-
         // Old rows are better than none, so they stay until their replacement is known to be readable.
         if self.replica.is_some() {
             for base in manifest.groups.iter().flat_map(|group| &group.base) {

@@ -48,7 +48,6 @@ pub struct StandbySettings {
     pub peer_addr: String,
     /// The name and the peer address of each member of the standby.
     pub initial_cluster: Vec<(String, String)>,
-
     /// The consensus protocols, which may differ from the primary's.
     pub protocols: Protocols,
     /// The stores of the cluster.

@@ -237,7 +237,7 @@ impl Queue {
         }
     }
 
-    /// This group's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
+    /// This group's part in [`Message::Recovered`]. Group 0 must have aborted its transactions.
     pub(crate) fn on_recovered(&mut self) {
         let layout = self.layout();
         if layout.index == 0 {

@@ -166,7 +166,6 @@ fn restore_backup(
 /// `same` says how the other initial members get the same state.
 fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str) {
     let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
-
     print_line(&format!(
         "restored {} at revision {revision}{jump}\nnext: restore {same} for every member in --initial-cluster, then start \
          them all",

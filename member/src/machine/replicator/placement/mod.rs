@@ -52,7 +52,6 @@ pub(crate) struct Factory {
     pub(crate) archive: crate::cut::ArchiveMode,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
-
     /// The logs of the data groups on this disk, whether their replicas run or not.
     pub(crate) data_logs: BTreeMap<GroupId, DataLog>,
 }
@@ -195,7 +194,6 @@ impl Replicator {
             }
             self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
         }
-
         if unfinished {
             self.placement.review_soon(turn.now);
         }

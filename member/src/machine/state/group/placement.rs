@@ -101,7 +101,6 @@ impl Group {
         }
         let (version, voters) = self.moving.goal.as_ref()?;
         let config = &self.applied.config;
-
         // `table_index_min` is how much of group 0 a leader must have applied before it changes this group's voters.
         if self.applied.table_index_min < Index(*version) {
             Some(MoveStep::RequireTable(*version))

@@ -91,7 +91,9 @@ fn call(server: &mut Server, args: &[&[u8]]) -> Vec<u8> {
 
 impl Clock for Host {
     fn read(&self) -> Reading {
-        Reading { leases: [Some(Lease { epoch: 1, until: Nanos::MAX }); _], ..Reading::default() }
+        let mut reading = Reading::default();
+        reading.leases.set(GroupId(0), Some(Lease { epoch: 1, until: Nanos::MAX }));
+        reading
     }
 }
 

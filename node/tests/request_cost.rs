@@ -188,7 +188,7 @@ struct Fixed;
 impl Clock for Fixed {
     fn read(&self) -> Reading {
         let mut reading = Reading::default();
-        reading.leases[0] = Some(Lease { epoch: 1, until: Nanos::MAX });
+        reading.leases.set(GroupId(0), Some(Lease { epoch: 1, until: Nanos::MAX }));
         reading
     }
 }

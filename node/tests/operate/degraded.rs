@@ -175,7 +175,7 @@ fn run(protocol: &'static str, degradation: Degradation) {
     cluster.bootstrap();
     // The topic stays in group 0, whose leader becomes degraded. That member also leads one of the data groups.
     Client::connect(&cluster.kafka_addrs()[0]).create("t");
-    cluster.add_data_groups(5);
+    cluster.add_data_groups(3);
     let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
     let other = (degraded + 1) % 3;
     let mut redis = Redis::connect(&cluster.redis_addrs()[other]);

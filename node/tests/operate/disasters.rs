@@ -85,7 +85,10 @@ fn a_survivor_keeps_its_data_groups_and_empties_the_others_only_on_request() {
         let (dir, lost) =
             (placed.cluster.data(survivor), voters.iter().position(|it| !it.contains(&survivor)).unwrap());
         let error = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir]).unwrap_err();
-        assert!(error.contains(&format!("group {}: its partitions become EMPTY", 2_000 + lost)), "{error}");
+        assert!(
+            error.contains(&format!("group {}: its partitions and cache slots become EMPTY", 2_000 + lost)),
+            "{error}"
+        );
         triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir, &"--allow-empty"]).unwrap();
         placed.cluster.start_by(survivor, &[]);
         placed.cluster.launch(survivor);

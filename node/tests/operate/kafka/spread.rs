@@ -1,14 +1,12 @@
 //! The queue over two data groups. It also repeats the scenarios of `cleanup.rs` and `transactions.rs` outside group 0.
 
-use std::collections::BTreeSet;
-
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, fetch, produce};
 use super::storage::segment_bytes;
 use super::{cleanup, command, connect, transactions};
-use crate::harness::{Cluster, Server, triune, until};
+use crate::harness::{Cluster, Group, Server, triune, until};
 
 #[test]
 fn the_queue_works_over_two_data_groups() {
@@ -22,8 +20,9 @@ fn the_queue_works_over_two_data_groups() {
 
     command(cluster, "topic delete t", "").unwrap();
     assert!(command(cluster, "topic create t --set triune.group=2002", "").unwrap_err().contains("data group"));
-    command(cluster, "topic create t --set triune.group=2001", "").unwrap();
-    let victim = until("each member leads one group", || coordinating_member(cluster));
+    let (victim, group) =
+        until("the coordinator leaves a data group to others", || coordinator_and_other_group(cluster));
+    command(cluster, &format!("topic create t --set triune.group={group}"), "").unwrap();
     transactions::commit_abort_fence_and_time_out(cluster, victim);
 
     // The member that was killed needs a snapshot of the topic's group.
@@ -46,15 +45,13 @@ fn the_queue_works_over_two_data_groups() {
     assert!(client.fetch("t", 6, 0).unwrap().len() > 150);
 }
 
-/// Returns the coordinator of the id `p`, if each data group has a leader of its own.
-fn coordinating_member(cluster: &Cluster) -> Option<usize> {
-    let mut client = connect(cluster, 0);
-    let leaders =
-        BTreeSet::from_iter(client.metadata("wide", false).topics[0].partitions.iter().map(|it| it.leader_id));
+/// Returns the member that coordinates the id `p`, and a data group that another member leads.
+fn coordinator_and_other_group(cluster: &Cluster) -> Option<(usize, u32)> {
     let request = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["p".into()], ..Default::default() };
-    let found = client.call(&request).coordinators.remove(0);
-    let member = cluster.kafka_addrs().iter().position(|addr| *addr == format!("{}:{}", found.host, found.port));
-    member.filter(|_| leaders.len() == 2 && !leaders.contains(&found.node_id))
+    let found = connect(cluster, 0).call(&request).coordinators.remove(0);
+    let member = cluster.kafka_addrs().iter().position(|addr| *addr == format!("{}:{}", found.host, found.port))?;
+    let is_led_by_another = |group: &Group| group.leader.as_ref().is_some_and(|name| *name != format!("m{member}"));
+    Some((member, cluster.groups(0)?.into_iter().skip(1).find(is_led_by_another)?.id))
 }
 
 fn one_fetch_waits_for_all_groups_and_keeps_its_limit(cluster: &Cluster) {

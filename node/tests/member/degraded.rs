@@ -66,7 +66,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
         let pending = c.ask(degraded, put("pending", "v"));
         c.run_for(Nanos::from_millis(1_600));
         assert_eq!(groups_led(&c, degraded), 0, "{protocol:?}");
-        for group in 0..6 {
+        for group in Vec::from_iter(c.member(other).views().map(|(group, _)| group.0)) {
             c.call(other, Call::Probe { group }).unwrap();
         }
 

@@ -176,7 +176,8 @@ fn old_cluster(protocol: &str, keep_entries: u64) -> Cluster {
     c.version_max = OLD;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
-    c.with_data_groups(1)
+    c.add_data_groups(1);
+    c
 }
 
 /// Returns when all members know of the new binary.

@@ -332,7 +332,8 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     for at in 0..3 {
         site.cluster.await_ready(at);
     }
-    site.cluster.add_data_groups(2);
+    // `add_data_groups` would wait for m0 to lead its share, which its priority prevents.
+    site.cluster.command_succeeds("group add --members 1");
     site.await_cut();
 
     let leader =

@@ -67,6 +67,32 @@ def test_backup(fixture, members):
 
 
 @each_release
+@pytest.mark.long
+def test_restored_cluster_has_a_backup_and_an_archive(fixture):
+    with new_cluster() as cluster:
+        archive, backup = cluster.directory / "archive", cluster.directory / "backup"
+        archive.mkdir()
+        restore(fixture / "backup", cluster)
+        cluster.flags += [f"--archive={archive}"]
+        cluster.start_all()
+        check_contents(fixture, cluster, "the backup")
+        triune(cluster, f"backup {backup}")
+        listing = [cluster.binary, "archive", "list", archive]
+        cluster.until(
+            "the archive has a restore point",
+            lambda: (
+                " restore " in subprocess.run(listing, capture_output=True, text=True, timeout=TIMEOUT_SECONDS).stdout
+            ),
+        )
+        cluster.flags.pop()
+        for source in archive, backup:
+            cluster.stop(*NAMES)
+            restore(source, cluster)
+            cluster.start_all()
+            check_contents(fixture, cluster, f"the restored cluster's {source.name}")
+
+
+@each_release
 @pytest.mark.gate
 def test_directories_and_archive(fixture):
     if released_data.has_global_groups(fixture):

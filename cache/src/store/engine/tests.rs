@@ -175,6 +175,7 @@ fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_ou
     replica.0.apply(&mut cx, &origin, CacheStore::finish(2, Some(Branch::Success))).unwrap();
     let [
         Emit(Event::RestoreLocks(2, id, locked)),
+        Emit(Event::ChangeCount(_)),
         Emit(Event::Begin(2)),
         Emit(Event::Conclude(lifted, Some(true))),
         ..,

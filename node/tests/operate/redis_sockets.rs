@@ -28,12 +28,14 @@ fn open(addr: &str) -> TcpStream {
     stream
 }
 
-/// Sends everything, half-closes, and only then reads, until the server closes.
+/// Sends all commands before it reads their replies.
+///
+/// It ends with `QUIT`. A half-close that a busy server sees late counts as a timeout, and cancels a durable command.
 fn exchange(addr: &str, commands: &str) -> String {
     let mut stream = open(addr);
-    stream.write_all(commands.as_bytes()).unwrap();
-    stream.shutdown(Shutdown::Write).unwrap();
-    io::read_to_string(stream).unwrap()
+    stream.write_all(format!("{commands}QUIT\r\n").as_bytes()).unwrap();
+    let replies = io::read_to_string(stream).unwrap();
+    replies.strip_suffix("+OK\r\n").expect("QUIT is answered").to_owned()
 }
 
 fn info(redis: &mut Redis, name: &str) -> u64 {
@@ -69,7 +71,7 @@ fn an_invalid_number_of_workers_is_an_error() {
 }
 
 #[test]
-fn concurrent_pipelines_get_all_their_replies_in_order_after_a_half_close() {
+fn concurrent_pipelines_get_all_their_replies_in_order() {
     let (_cluster, addr) = one_member("3", &[]);
     Redis::connect(&addr);
     let replies: String = (1..=5_000).map(|count| format!(":{count}\r\n")).collect();
@@ -82,6 +84,17 @@ fn concurrent_pipelines_get_all_their_replies_in_order_after_a_half_close() {
             });
         }
     });
+}
+
+#[test]
+fn a_client_that_half_closes_still_gets_more_replies_than_the_socket_buffers() {
+    let (_cluster, addr) = one_member("3", &[]);
+    Redis::connect(&addr).call("SETRANGE big 999999 x");
+    let mut stream = open(&addr);
+    stream.write_all("GET big\r\n".repeat(30).as_bytes()).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    let reply = format!("$1000000\r\n{}x\r\n", "\0".repeat(999_999));
+    assert!(io::read_to_string(stream).unwrap() == reply.repeat(30));
 }
 
 #[test]

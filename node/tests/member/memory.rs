@@ -1,8 +1,8 @@
 //! The memory of data groups: where they may move, and which of them a member stops while it is short.
 
-use triune_cache::Batch;
-use triune_cache::partition::{Layout, Step};
+use triune_cache::partition::{Layout, Span, Step};
 use triune_cache::store::Op;
+use triune_cache::{Batch, SLOTS};
 use triune_consensus::{MachineInput, Role};
 use triune_member::api::{self, Call, FIRST_GROUP, Request, RequestError};
 use triune_member::memory::{MemoryBudget, MemoryUse};
@@ -41,19 +41,28 @@ fn set_memory_mib(c: &mut Cluster, n: usize, mib: u64) {
     c.run_for(Nanos::from_secs(1));
 }
 
-fn leader_of(c: &Cluster, group: GroupId) -> usize {
-    let views = |n: usize| c.nodes[n].member.iter().flat_map(|member| member.views());
-    (0..5).find(|n| views(*n).any(|(id, view)| id == group && view.role == Role::Leader)).unwrap()
+/// Waits until the group has a leader, and returns it.
+fn leader_of(c: &mut Cluster, group: GroupId) -> usize {
+    let find = |c: &Cluster| {
+        let views = |n: usize| c.nodes[n].member.iter().flat_map(|member| member.views());
+        (0..5).find(|n| views(*n).any(|(id, view)| id == group && view.role == Role::Leader))
+    };
+    c.run_until(|c| find(c).is_some());
+    find(c).unwrap()
+}
+
+fn call_leader(c: &mut Cluster, group: GroupId, call: Call) -> Result<Reply, RequestError> {
+    let leader = leader_of(c, group);
+    c.call(leader, call.in_group(group))
 }
 
 fn write(c: &mut Cluster, group: GroupId, command: &str) -> Result<Reply, RequestError> {
-    let batch = Batch { commands: format!("{command}\n").into(), revision: Batch::REVISION, ..Batch::default() };
-    c.call(leader_of(c, group), Call::write(Op::Batch(batch)).in_group(group))
+    let batch = Batch { db: 8, commands: format!("{command}\n").into(), revision: Batch::REVISION, ..Batch::default() };
+    call_leader(c, group, Call::write(Op::Batch(batch)))
 }
 
 fn accepts(c: &mut Cluster, group: GroupId) -> bool {
-    let result =
-        if group == FIRST_GROUP { c.call(leader_of(c, group), put("k", "v")) } else { write(c, group, "SET k v") };
+    let result = if group == FIRST_GROUP { call_leader(c, group, put("k", "v")) } else { write(c, group, "SET k v") };
     match result {
         Err(RequestError::NoMemory) => false,
         result => result.map(|_| true).unwrap(),
@@ -63,10 +72,12 @@ fn accepts(c: &mut Cluster, group: GroupId) -> bool {
 /// Gives the group all slots, and a key of 3 MB.
 fn fill(c: &mut Cluster, group: GroupId) {
     let mut layout = Layout::default();
-    layout.version = 5;
+    // The last phase of a move, in which its target serves the slots.
+    layout.version = 4;
+    layout.moving = Some(Span::new(0..=SLOTS - 1, group));
     layout.map = layout.map.spread(&[group]);
     let step = Op::Step(Step::Advance(layout));
-    c.call(leader_of(c, group), Call::write(step).in_group(group)).unwrap();
+    call_leader(c, group, Call::write(step)).unwrap();
     write(c, group, "SETRANGE k 3000000 x").unwrap();
     c.run_for(Nanos::from_secs(2));
 }

@@ -37,7 +37,7 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
     let (mut cluster, _) = one_member(&["--redis-cluster-database", "8"]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
     assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
-    run(&cluster, 0, "group add 3").unwrap();
+    cluster.add_data_groups(3);
     run(&cluster, 0, "slots spread").unwrap();
     let list = run(&cluster, 0, "slots list").unwrap();
     assert!(list.contains("10922-16383  5462   2002"), "{list}");
@@ -126,7 +126,7 @@ fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
 #[test]
 fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
     let (cluster, _) = one_member(&["--memory-budget=512MiB", "--maxmemory=0"]);
-    run(&cluster, 0, "group add 1").unwrap();
+    cluster.add_data_groups(1);
     // The member would hold all these keys twice, which is more than five eighths of its budget.
     for key in 0..40 {
         assert_eq!(call(&cluster, 0, &format!("SETRANGE {key} {} x", 4 << 20)), ":4194305");
@@ -143,7 +143,7 @@ fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
 #[test]
 fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
     let (cluster, _) = one_member(&["--maxmemory", "3000000"]);
-    run(&cluster, 0, "group add 3").unwrap();
+    cluster.add_data_groups(3);
     assert_eq!(call(&cluster, 0, "SELECT 8;SETRANGE b 2000000 x"), "+OK :2000001");
     run(&cluster, 0, "slots spread").unwrap();
     let put = || {
@@ -188,7 +188,7 @@ fn value_everywhere(cluster: &Cluster, member: usize) -> String {
 #[test]
 fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
-    until("the groups are added", || run(&cluster, 0, "group add 3").ok());
+    cluster.add_data_groups(3);
     until("the slots are spread", || run(&cluster, 0, "slots spread").ok());
     until("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
     assert!(!until("member 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));

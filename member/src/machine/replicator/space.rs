@@ -24,6 +24,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use triune_consensus::{Input, Wake};
 use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -180,7 +181,7 @@ impl Replicator {
         let before = self.space.pressure;
         // The groups' shortages depend on this member's own levels, so those come first.
         self.space.pressure.own = self.own_level(turn.now);
-        self.review_blocked_groups();
+        self.review_blocked_groups(turn);
         self.space.pressure.own_memory = self.own_memory_level();
         let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(FIRST_GROUP, slot)).unwrap_or_default();
         self.space.pressure.quorum = first.disk;
@@ -246,7 +247,7 @@ impl Replicator {
     }
 
     /// Applies rule 5 to this member.
-    fn review_blocked_groups(&mut self) {
+    fn review_blocked_groups(&mut self, turn: &mut Turn<'_>) {
         let needing =
             self.slots.iter().filter(|(group, slot)| self.space.is_short_of_memory && self.is_needed_in(**group, slot));
         let mut groups: BTreeSet<_> = needing.map(|(group, _)| *group).collect();
@@ -263,6 +264,15 @@ impl Replicator {
         let ignored = self.slots.keys().filter(|group| self.space.is_memory_exhausted && !groups.contains(group));
         self.space.ignored_groups = ignored.copied().collect();
         self.space.blocked_groups = groups;
+
+        // The shared heartbeats still arrive, so a quiescent follower would sleep on while its leader continues without
+        // it. Nothing would then make it catch up after the shortage.
+        for group in self.space.ignored_groups.clone() {
+            if let Some(leader) = self.slots.get(&group).filter(|slot| slot.quiescent).and_then(|slot| slot.role.leader)
+            {
+                self.input_about(turn, group, leader, |peer| Input::Wake(Wake::Silent(peer)));
+            }
+        }
     }
 
     fn own_memory_level(&self) -> MemoryLevel {

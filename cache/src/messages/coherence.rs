@@ -7,8 +7,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::ChangedKeys;
-use crate::{Batch, Command};
+use crate::{Batch, ChangedKeys, Command};
 
 /// A member's request for a near-cache entry. The owner fills in the entry and sends it back.
 #[derive(Clone, PartialEq, Message)]

@@ -15,8 +15,7 @@ use super::coherence::{Changes, NearCacheRequest, Recall};
 use super::forwarding::{ReadyKeys, Request, Response, Usage};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotification};
-use crate::model::partition::Chunk;
-use crate::model::partition::Layout;
+use crate::model::partition::{Chunk, Layout};
 use crate::{Batch, Command, Parser, Stats};
 
 /// One message on a link. Exactly one field is set.

@@ -151,7 +151,7 @@ crate::settings! {
         /// How long the log is retained for lagging followers; an entry is deleted within three times this period
         log_retention: Duration = duration_from_1s,
             local("consensus.log_retention", "consensus-log-retention", "5m").named("DURATION");
-        /// Total snapshot transfer rate per second; doubles each time a follower needs another snapshot; 0 means no
+        /// Snapshot rate of group 0 per second; doubles each time a follower needs another snapshot; 0 means no
         /// limit
         snapshot_bytes_per_s: u64 = size,
             local("consensus.snapshot_rate", "consensus-snapshot-rate", "64MiB").named("SIZE");

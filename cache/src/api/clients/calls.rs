@@ -22,9 +22,9 @@ use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
 use super::progress::{CommandKind, PendingCommand, Progress, Sent, SentPipeline, Stop};
 
 use crate::leader::router::unavailable;
-use crate::messages::FIRST_GROUP;
 use crate::messages::{
-    Action, ClientKind, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
+    Action, ClientKind, ConnectionId, DurableRequest, FIRST_GROUP, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK,
+    ToOwner,
 };
 use crate::model::error::{ErrorCode, LOADING};
 use crate::{Batch, Class};

@@ -54,9 +54,9 @@ use self::tracking::Tracking;
 use crate::Splices;
 use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::Router;
-use crate::messages::{Boundary, FIRST_GROUP};
 use crate::messages::{
-    Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
+    Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Kind, Mode,
+    ToClients, ToOwner, Topic,
 };
 use crate::model::acl::Users;
 use crate::model::waiters::Waiters;

@@ -18,8 +18,6 @@ use triune_transport::GroupId;
 use super::connection::Connection;
 use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
-use crate::EventClasses;
-use crate::Writer;
 use crate::leader::owner::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
@@ -27,6 +25,7 @@ use crate::messages::{
     publications,
 };
 use crate::model::keyspace;
+use crate::{EventClasses, Writer};
 
 impl Clients {
     /// Runs a command of the `SUBSCRIBE` or `UNSUBSCRIBE` families. Without `names`, it concerns all of this `kind`.

@@ -31,17 +31,15 @@ use crate::api::clients::Clients;
 pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 pub use crate::leader::owner::Effect;
 use crate::leader::owner::Owner;
-use crate::leader::router::GroupState;
-use crate::leader::router::Router;
+use crate::leader::router::{GroupState, Router};
 use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
-use crate::messages::FIRST_GROUP;
-use crate::messages::TICK;
 pub use crate::messages::{
     Capacities, Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow,
     Lease, Leases, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, TxnCall, TxnResult, UserRequest,
     UserResult,
 };
+use crate::messages::{FIRST_GROUP, TICK};
 use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices, Stats};

@@ -11,7 +11,6 @@ use triune_member::api::{Call, RequestError};
 use triune_transport::GroupId;
 
 use crate::Classes;
-
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
 use crate::store::{CacheReply, CacheStore, Query};

@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_listener::ConnectionLimit;
@@ -32,8 +31,7 @@ use super::socket::DirectSocket;
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved, workers};
 use crate::api::hosting::{self, SERVICE};
-use crate::api::server::DurableResult;
-use crate::api::server::{self, Effect, Input, Settings};
+use crate::api::server::{self, DurableResult, Effect, Input, Settings};
 use crate::messages::{Mode, SourceEvent};
 
 pub(super) struct EventLoop {

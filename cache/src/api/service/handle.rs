@@ -30,8 +30,7 @@ use crate::api::server::{
     Capacities, Clock, Counters, Departure, DurableResult, Input, Lease, Leases, Reading, TxnCall,
 };
 use crate::messages::{ClientKind, Mode, SourceEvent};
-use crate::store::Forwarder;
-use crate::store::ReplicaSizes;
+use crate::store::{Forwarder, ReplicaSizes};
 
 /// A handle to one member's cache thread. Cloning is cheap.
 #[derive(Clone, Debug)]

@@ -54,9 +54,8 @@ use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
 use crate::messages::{Load, Mode, SourceValue};
 pub use crate::model::resp::Reply;
-use crate::store::Forwarder;
 use crate::store::durable::RequestLimit;
-use crate::store::{CacheDecisions, CacheStore, CurrentMaxMemory, Limits, limits};
+use crate::store::{CacheDecisions, CacheStore, CurrentMaxMemory, Forwarder, Limits, limits};
 use crate::{Budget, Classes};
 
 /// A port for Redis clients.

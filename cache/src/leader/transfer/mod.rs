@@ -24,10 +24,8 @@ use self::retained::{Arrival, Start};
 use self::stream::{Address, Sender};
 use crate::leader::owner::{RetainedValues, Stage};
 use crate::leader::router::{GroupState, PerGroup, Router};
-use crate::messages::{ChunkAck, ChunkMessage, DurableResult};
-use crate::messages::{DurableRequest, FIRST_GROUP};
-use crate::model::partition::Step;
-use crate::model::partition::{Layout, Ownership, StepResult};
+use crate::messages::{ChunkAck, ChunkMessage, DurableRequest, DurableResult, FIRST_GROUP};
+use crate::model::partition::{Layout, Ownership, Step, StepResult};
 
 /// The values in transit to or from this member's owners.
 #[derive(Debug)]

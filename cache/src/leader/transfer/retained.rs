@@ -26,8 +26,7 @@ use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
 use crate::messages::{ChunkMessage, DurableRequest, FIRST_GROUP, TICK};
 use crate::model::keyspace::ExportPhase;
-use crate::model::partition::{GROUP_LIMIT, Phase};
-use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
+use crate::model::partition::{GROUP_LIMIT, OwnerRegistration, Phase, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
 /// Retained values in transit to this member.

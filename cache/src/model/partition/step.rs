@@ -6,8 +6,7 @@
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
-use super::SlotMap;
-use super::{Layout, Span};
+use super::{Layout, SlotMap, Span};
 
 /// One logged change to a group's slots, owner or classes.
 #[derive(Clone, PartialEq, Eq, Oneof)]

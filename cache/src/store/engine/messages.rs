@@ -7,8 +7,7 @@ use bytes::Bytes;
 use triune_txn::global::Vote;
 
 use super::Finished;
-use crate::model::partition::Routing;
-use crate::model::partition::{Ownership, StepResult};
+use crate::model::partition::{Ownership, Routing, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
 use crate::{

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
-use triune_cache::partition::SlotMap;
-use triune_cache::partition::{Layout, Span, Step, StepResult};
+use triune_cache::partition::{Layout, SlotMap, Span, Step, StepResult};
 use triune_cache::testing::server::{
     self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Reading, Round,
     ScriptHost, Server, ServerCommand, Settings,

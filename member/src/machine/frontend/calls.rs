@@ -4,8 +4,7 @@
 //! admitted write or linearizable read goes to its group's pipeline, which responds to it later. Calls about members,
 //! groups and alarms first become ordinary writes and reads of the system tables.
 
-use triune_consensus::Epoch;
-use triune_consensus::{AdminOp, Configuration, Index};
+use triune_consensus::{AdminOp, Configuration, Epoch, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::pipeline::Pipeline;

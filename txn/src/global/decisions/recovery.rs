@@ -23,8 +23,7 @@ use triune_member::api::FIRST_GROUP;
 use triune_member::store::Groups;
 use triune_transport::{GroupId, Nanos};
 
-use super::DecisionLog;
-use super::{DecisionOp, Decisions, Record, Verdict};
+use super::{DecisionLog, DecisionOp, Decisions, Record, Verdict};
 use crate::global::voter::Voter;
 
 /// What a member remembers between two scans.

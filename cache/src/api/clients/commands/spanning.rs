@@ -13,7 +13,6 @@ use crate::api::clients::route::CROSS_SLOT;
 use crate::messages::Reply;
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
-
 use crate::{Batch, Class, Command, encode_request};
 
 impl Clients {

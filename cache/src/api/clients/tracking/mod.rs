@@ -30,8 +30,7 @@ use self::commands::Options;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
-use crate::messages::FIRST_GROUP;
-use crate::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
+use crate::messages::{Changes, ConnectionId, FIRST_GROUP, ToOwner, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
 /// The trackers of this member, and what they have read.

@@ -1,7 +1,7 @@
 //! Known bugs that can be enabled at run time. The simulator must find each within its seed budget. Production builds
 //! exclude them.
 //!
-//! The first part of `docs/internals/injected-bugs.md` is generated from the table below.
+//! The first part of `consensus/docs/injected-bugs.md` is generated from the table below.
 
 /// Generates the enum and the bug descriptions from one table.
 macro_rules! known_bugs {

@@ -1,5 +1,5 @@
 //! Mutation tests: each known bug is found by the seeded simulation within its budget of seeds, and the seed that finds
-//! it passes without the bug. This test prints the first part of `docs/internals/injected-bugs.md`;
+//! it passes without the bug. This test prints the first part of `consensus/docs/injected-bugs.md`;
 //! `TRIUNE_REWRITE=1` updates it. `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
@@ -90,13 +90,13 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_the_book_lists_every_known_bug() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/injected-bugs.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/injected-bugs.md");
     let written = std::fs::read_to_string(path).unwrap();
     let (generated, by_hand) = written.split_at(written.find("\n## ").unwrap_or(written.len()));
     if std::env::var_os("TRIUNE_REWRITE").is_some() {
         return std::fs::write(path, page() + by_hand).unwrap();
     }
-    assert!(generated == page(), "docs/internals/injected-bugs.md is out of date: run this test with TRIUNE_REWRITE=1");
+    assert!(generated == page(), "consensus/docs/injected-bugs.md is out of date: run this test with TRIUNE_REWRITE=1");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The cluster version: which formats and operations the members may use. `docs/internals/formats.md` has the rules.
+//! The cluster version: which formats and operations the members may use. `member/docs/formats.md` has the rules.
 //!
 //! Each command carries the version that its sender knows, and each group's applied state keeps the highest that it has
 //! applied. To raise the version, a member logs a no-op with the higher number in group 0.

@@ -312,7 +312,7 @@ fn a_short_entry_cannot_allocate_without_bound() {
     assert_eq!(replica.run("EXISTS 32; EXISTS 33"), ":1 :0");
 }
 
-/// If this fails, members of two releases would apply an entry differently. See `docs/internals/formats-cache.md`.
+/// If this fails, members of two releases would apply an entry differently. See `cache/docs/formats.md`.
 #[test]
 fn logged_commands_keep_their_meaning() {
     let mut state = Durable::default();

@@ -1,5 +1,5 @@
 //! Seeded runs of near-cache entries, fill tokens, read-through and tracking, with crashes, pauses, partitions,
-//! leadership transfers, expiry, eviction, flushes and unreliable frames. `docs/internals/guarantees.md` defines the
+//! leadership transfers, expiry, eviction, flushes and unreliable frames. `tests/guarantees.md` defines the
 //! invariants.
 //!
 //! Values are rising numbers. A key's floor is the highest one that was acknowledged, and no later read may be lower.

@@ -1,4 +1,4 @@
-//! What a member writes to its log, its state files and its snapshots. `docs/internals/formats.md` describes the bytes.
+//! What a member writes to its log, its state files and its snapshots. `member/docs/formats.md` describes the bytes.
 //!
 //! `command` is the content of a log entry. `applied_state` records how far a group's other rows are applied. `shared`
 //! is the layout of the state file that all groups but 0 share. `snapshot` encodes all rows of a group, `transfer`

@@ -2,7 +2,7 @@
 //!
 //! [`etcd`] converts between rows and a second kind of file, etcd's snapshot. [`serve`] streams either kind to a client.
 //! `bucket` keeps a file in a bucket, and [`tiered`] checks the queue's objects that a file refers to.
-//! `docs/internals/formats-backup.md` describes the bytes.
+//! `member/docs/backup-format.md` describes the bytes.
 
 pub(crate) mod archive;
 pub(crate) mod bbolt;

@@ -1,4 +1,4 @@
-//! Measures the cost of each protocol and compares it with the papers. This test generates `docs/internals/commit-table.md`;
+//! Measures the cost of each protocol and compares it with the papers. This test generates `txn/docs/commit-costs.md`;
 //! `TRIUNE_TABLE_WRITE=1` updates it.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 
@@ -307,7 +307,7 @@ fn measured() -> String {
 
 #[test]
 fn the_page_matches_the_measurements() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/commit-table.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/commit-costs.md");
     let page = std::fs::read_to_string(path).expect("the page");
     let (begin, end) = ("<!-- measured -->\n", "<!-- end -->");
     let (head, rest) = page.split_once(begin).expect("where the table begins");

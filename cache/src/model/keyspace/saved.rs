@@ -5,7 +5,7 @@
 //! There are seven kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
 //! keys, a [`Record`] for each key, a row for each element of a collection, the fragments of long strings, the fill
 //! tokens, and the marks. An element's row names its collection by an ID, which is never used again.
-//! `docs/internals/formats-cache.md` describes the bytes.
+//! `cache/docs/formats.md` describes the bytes.
 //!
 //! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
 //! them, and the garbage lists them for deletion by later flushes.

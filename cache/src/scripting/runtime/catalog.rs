@@ -1,4 +1,4 @@
-//! Function libraries, as they are stored, listed and dumped. `docs/internals/formats-cache.md` describes the encoding.
+//! Function libraries, as they are stored, listed and dumped. `cache/docs/formats.md` describes the encoding.
 //!
 //! The whole [`Catalog`] is one value in a hidden durable database, so it is replicated like a key.
 

@@ -1,7 +1,7 @@
 //! The cache's logged operations and their encoding.
 //!
 //! The member stores each as a number, a protobuf field and perhaps one section of raw bytes.
-//! `docs/internals/formats-cache.md` lists them.
+//! `cache/docs/formats.md` lists them.
 
 use std::ops::RangeInclusive;
 

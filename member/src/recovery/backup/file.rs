@@ -4,7 +4,7 @@
 //! │ header │ snapshot of group 0 │ its length │ … the same for each data group … │ SHA-256 │
 //! ```
 //! A [snapshot] is the stream of rows that also brings a lagging member up to date. Each length follows its snapshot, so
-//! a reader finds a group by stepping back from the end. `docs/internals/formats-backup.md` describes the bytes.
+//! a reader finds a group by stepping back from the end. `member/docs/backup-format.md` describes the bytes.
 
 use std::io::{BufRead as _, BufReader, Read as _, SeekFrom};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Backups: one file with the rows of all stores in all groups.
 //!
 //! [`Backups`] takes one from a running member, and [`BackupFile`] restores it into the data directories of a new
-//! cluster. The crate's README has an example, and `docs/internals/formats-backup.md` describes the bytes.
+//! cluster. The crate's README has an example, and `member/docs/backup-format.md` describes the bytes.
 //!
 //! ```text
 //! linearizable read ─ freeze ─ flush and view each group ─ release ─ measure ─ header, groups, checksum

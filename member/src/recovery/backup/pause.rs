@@ -11,7 +11,7 @@
 //! 3. A freeze expires automatically, so a member that dies here delays the clients only briefly.
 //! 4. A data group is frozen and viewed by one of its voters, in step with the others. Its bytes travel after the release.
 //!
-//! `docs/internals/archive.md` explains why a backup does not use a [cut](crate::cut).
+//! `member/docs/archive.md` explains why a backup does not use a [cut](crate::cut).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Failures of other queues. `docs/internals/injected-bugs.md` names the source of each.
+//! Failures of other queues. `consensus/docs/injected-bugs.md` names the source of each.
 
 use super::*;
 use crate::{CommittedFilter, Compression};

@@ -1,5 +1,5 @@
 //! Failures of other queues, replayed against three processes whose disks lose unsynced bytes in a crash.
-//! `docs/internals/injected-bugs.md` names the source of each.
+//! `consensus/docs/injected-bugs.md` names the source of each.
 
 use std::fs;
 use std::io::Write as _;

@@ -1,7 +1,7 @@
 //! The rows in which a stream is saved: its header, entries, groups, consumers and deliveries.
 //!
 //! The first byte of a row's name gives its kind, and numbers are big-endian. So a row sorts after those that it refers
-//! to, and loading in order always finds them. `docs/internals/formats-cache.md` has the layouts.
+//! to, and loading in order always finds them. `cache/docs/formats.md` has the layouts.
 
 use std::ops::Bound;
 

@@ -1,7 +1,7 @@
 //! The limits that all clients share, and how much of each is in use.
 //!
 //! Each crate declares its limits with [`limits!`](crate::limits!). A row gives a limit its metrics, its warning
-//! and optionally a setting. `docs/operating/limits.md` says what a client sees at each.
+//! and optionally a setting. `docs/reference/limits.md` says what a client sees at each.
 //!
 //! 1. A limit with a number decides the result of entries, so it is replicated: the leader of each group logs its own
 //!    value, and stores see only the logged one. The number is never reused.

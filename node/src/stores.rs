@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn the_book_lists_every_limit_with_its_default() {
-        let page = include_str!("../../docs/operating/limits.md");
+        let page = include_str!("../../docs/reference/limits.md");
         for Limit { name, flag, default_text, .. } in limits() {
             let name = flag.map_or_else(|| format!("`{name}`"), |flag| format!("`--{flag}`"));
             let line = page.lines().find(|line| line.starts_with('|') && line.contains(&name));

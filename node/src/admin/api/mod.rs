@@ -1,6 +1,6 @@
 //! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `slow`, `top`, `audit`, `group`,
 //! `slots`, `upgrade`, `cluster-name` and `source` are its clients.
-//! `docs/operating/admin-api.md` describes each request.
+//! `docs/reference/admin-api.md` describes each request.
 //!
 //! ```text
 //! request ─ access: path, browser, role root ─ body, at most 16 KiB ─ handler ─ calls to the member ─ JSON

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 
-/// The paths. `docs/operating/admin-api.md` has the request and the response of each.
+/// The paths. `docs/reference/admin-api.md` has the request and the response of each.
 pub(crate) mod path {
     pub(crate) const LOCATION: &str = "/api";
     pub(crate) const STATUS: &str = "/api/status";

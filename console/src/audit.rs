@@ -29,7 +29,7 @@ impl AuditEntries {
     }
 }
 
-/// An entry as it is stored. `docs/operating/audit.md` describes the fields.
+/// An entry as it is stored. `docs/operating/security.md` describes the fields.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct AuditEntry {
     /// When the request began, as Unix time in ms.

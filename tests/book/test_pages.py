@@ -68,7 +68,7 @@ redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen j
 def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
     users = page("docs/operating/users.md")
-    transactions = page("docs/using/transactions.md") + page("docs/using/transactions-etcd.md")
+    transactions = page("docs/using/transactions.md") + page("docs/using/transactions.md")
     stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "queue", "queue-consumers"))
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
@@ -79,7 +79,7 @@ def sessions():
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
         "restore": (
-            page("docs/operating/restore.md", "## Restore to a point in time", "## Inspect a backup"),
+            page("docs/operating/backup.md", "## Restore to a point in time", "## Inspect a backup"),
             r"is the current cluster.*replaced at.*, current, restored from",
         ),
         "security": (

@@ -1,5 +1,5 @@
-//! Files in the data directory: log segments and the identity. The offsets are those of `storage/docs/wal-format.md` and
-//! `member/docs/formats.md`.
+//! Files in the data directory: log segments and the identity. The offsets are those of `storage/docs/wal-format.md`
+//! and `member/docs/formats.md`.
 
 use std::sync::Arc;
 

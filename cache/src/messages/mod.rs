@@ -5,6 +5,8 @@
 
 mod coherence;
 mod forwarding;
+#[cfg(test)]
+mod golden;
 mod pubsub;
 mod scripts;
 mod settings;

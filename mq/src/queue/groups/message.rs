@@ -304,3 +304,40 @@ const VERSION_BYTES: usize = 2;
 
 /// Represents the connection of a request that came from another group.
 const NO_CONNECTION: u64 = 0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RawRecord;
+    use crate::branch::{Participant, Producer};
+    use crate::wire::to_stored;
+
+    /// Never change a line of the file. A new kind of message adds one, and so does a new sample.
+    #[test]
+    fn messages_have_the_released_bytes() {
+        let participants =
+            [Participant::Partition("t".into(), 3), Participant::ConsumerGroup("g".into()), Participant::Group(4)];
+        let branch = Branch { producer: Producer { id: 1, epoch: 2 }, participants: participants.into() };
+        let batch = Batch::build(&[RawRecord::default()], None);
+        let reset = Reset { group_id: "g".into(), starts: [((1, 2), 3)].into(), forgotten: vec![4] };
+        let messages = [
+            Message::Open { layout: GroupLayout { index: 1, count: 2, data_count: 3 }, next_producer_id: 4 },
+            Message::PutTopic(Topic::default()),
+            Message::DeleteTopic("t".into()),
+            Message::KeepTopics([1].into()),
+            Message::AbortAll,
+            Message::Recovered(1),
+            Message::Rewound(1),
+            Message::Join("id".into(), branch),
+            Message::End("id".into(), Marker { producer_id: 1, epoch: 2, commit: true }),
+            Message::Sequence(vec![1]),
+            Message::Append(1, Append { topic: "t".into(), partition: 2, batch }),
+            Message::Subtransaction(Subtransaction::default()),
+            Message::ResetShare(reset),
+            Message::DeleteShare("g".into()),
+        ];
+        let deliver = |message| Delivery { stream: 1, to: 2, first: 3, messages: vec![to_stored(message)] }.to_bytes();
+        let lines = String::from_iter(messages.iter().map(|message| format!("{:x}\n", deliver(message))));
+        assert!(lines == include_str!("message.hex"), "the messages are now:\n{lines}");
+    }
+}

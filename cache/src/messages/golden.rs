@@ -1,0 +1,193 @@
+//! The released bytes of the messages between members. Members of different releases exchange them during an upgrade.
+//!
+//! Never change a line of `golden.hex`. A new kind of message, or a new field, adds a sample at the end.
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_member::api::{Call, Reply as MemberReply, RequestError};
+use triune_transport::GroupId;
+use triune_txn::global::{Branch, Vote};
+
+use super::*;
+use crate::model::partition::{Chunk, Layout, Step, StepResult};
+use crate::store::txn::Txn;
+use crate::store::{CacheReply, Op};
+use crate::{Batch, End, ReadyKey, Replies, Watch};
+
+#[test]
+fn messages_have_the_released_bytes() {
+    let samples = [to_owner(), to_clients(), forwarded_requests(), forwarded_results(), chunks()].concat();
+    let lines = String::from_iter(samples.into_iter().map(|bytes| format!("{:x}\n", Bytes::from(bytes))));
+    assert!(lines == include_str!("golden.hex"), "the messages are now:\n{lines}");
+}
+
+fn to_owner() -> Vec<Vec<u8>> {
+    let context = Context {
+        is_cluster: true,
+        has_sources: true,
+        sources: vec!["return 1".into()],
+        receipt_key: "receipt".into(),
+        serial: 2,
+        in_doubt_since_ms: Some(3),
+        is_monitored: true,
+        is_paused: true,
+        is_durable: true,
+        ..Context::default()
+    };
+    let job = Job {
+        call: 1,
+        action: Action::Write.into(),
+        batch: batch(),
+        watch_epoch: Some(2),
+        waited_ms: 3,
+        context: Some(Box::new(context)),
+        earlier_calls: vec![4],
+        layout_version: 5,
+    };
+    let messages = [
+        ToOwner::Job(job),
+        ToOwner::Cancel(1),
+        ToOwner::Interest(Interest { kind: Kind::Pattern.into(), name: "news.*".into(), count: 3 }),
+        ToOwner::ConfigUpdate(config_update()),
+        ToOwner::Borrow(near_cache_entry()),
+        ToOwner::Returned(Recall { key: "key".into(), until_ns: 1 }),
+        ToOwner::Follow(true),
+        ToOwner::Sync(1),
+        ToOwner::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
+        ToOwner::AwaitKeys(true),
+    ];
+    messages.map(encode_to_owner).into()
+}
+
+fn to_clients() -> Vec<Vec<u8>> {
+    let tally = CallStats { name: "get".into(), code: "ERR".into(), has_run: true, calls: 2, nanos: 3, returned: 4 };
+    let report = Report {
+        tallies: vec![tally],
+        denied: vec![Denied { reason: "key".into(), object: "secret".into() }],
+        monitored: vec![5],
+        run_nanos: 6,
+        cross_slot_scripts: 7,
+    };
+    let usage = Usage { used_bytes: 1, hits: 2, misses: 3, expired: 4, evicted: 5, keys: vec![6], expires: vec![7] };
+    let reply = Reply {
+        call: 1,
+        status: Status::TryAgain.into(),
+        bytes: "+OK\r\n".into(),
+        ends: vec![5],
+        versions: vec![2],
+        usage: Some(Box::new(usage)),
+        layout_version: 3,
+        report: Some(Box::new(report)),
+    };
+    let scripts = ScriptNotification {
+        busy: Some("BUSY".into()),
+        node: 2,
+        call: 3,
+        flushed: true,
+        loaded: vec!["return 1".into()],
+    };
+    let messages = [
+        ToClients::Reply(reply),
+        ToClients::Publication(Publication { sharded: true, channel: "news".into(), payload: "text".into() }),
+        ToClients::Boundary(Boundary { kind: BoundaryKind::End.into(), owner_number: 1, change_count: 2 }),
+        ToClients::ConfigUpdate(config_update()),
+        ToClients::NearCacheEntry(near_cache_entry()),
+        ToClients::Recall(Recall { key: "key".into(), until_ns: 1 }),
+        ToClients::Changes(Changes { keys: vec!["key".into()], all: true, by: Some(2) }),
+        ToClients::Synced(1),
+        ToClients::ClientList(ClientListQuery { number: 1, request: "LIST".into() }),
+        ToClients::Scripts(scripts),
+        ToClients::Ready(ReadyKeys::new(Some(vec![ReadyKey { db: 1, key: "key".into(), elements: 2 }]))),
+        ToClients::Released(()),
+        ToClients::Layout(Layout::default()),
+    ];
+    messages.map(encode_to_clients).into()
+}
+
+fn forwarded_requests() -> Vec<Vec<u8>> {
+    let (_, prepare) = TxnCall::new(Call::write(Op::Txn(Txn::default())).in_group(GroupId(2000)));
+    let requests = [
+        DurableRequest::Write(batch()),
+        DurableRequest::Read(Batch::default()),
+        DurableRequest::TryRead(Batch::default()),
+        DurableRequest::Versions(2, vec!["key".into()]),
+        DurableRequest::Stats,
+        DurableRequest::Step(Step::Obsolete(2)),
+        DurableRequest::Txn(Box::new(prepare)),
+    ];
+    requests.map(|request| encode_to_owner(ToOwner::Request(Request::new(1, request)))).into()
+}
+
+fn forwarded_results() -> Vec<Vec<u8>> {
+    let replies =
+        Replies { bytes: "+OK\r\n".into(), ends: vec![5], end: End::Blocked { timeout_ms: 2 }, ..Replies::default() };
+    let too_large = RequestError::TooLarge { bytes: 5, bytes_max: 4 };
+    let vote = Vote { serial: 3, compares_hold: true, vetoes: vec![(Branch::Failure, too_large)] };
+    let results = [
+        DurableResult::Replies(replies),
+        DurableResult::Versions(vec![2]),
+        DurableResult::Stats(Box::default()),
+        DurableResult::Step(StepResult::Done),
+        DurableResult::Step(StepResult::Again),
+        DurableResult::Txn(Box::new(TxnResult::from(Ok(MemberReply::of(CacheReply::Vote(vote)))))),
+        DurableResult::NotRun,
+        DurableResult::Rejected("OOM".into()),
+    ];
+    results.map(|result| encode_to_clients(ToClients::Response(Response::new(1, result)))).into()
+}
+
+fn chunks() -> Vec<Vec<u8>> {
+    let chunk =
+        Chunk { stream: 1, number: 2, bytes: "keys".into(), is_partial: true, has_caught_up: true, is_last: true };
+    let message = ChunkMessage {
+        chunk,
+        move_number: Some(3),
+        owner_number: 4,
+        seed: 5,
+        unanswered: vec![6],
+        unserved_epochs: vec![7],
+    };
+    vec![
+        message.encode_to_vec(),
+        ChunkAck { stream: 1, next: Some(2) }.encode_to_vec(),
+        ChunkProbe { stream: 1, transmissions: 2, is_echo: true }.encode_to_vec(),
+    ]
+}
+
+fn batch() -> Batch {
+    Batch {
+        db: 1,
+        resp3: true,
+        commands: "*1\r\n$4\r\nPING\r\n".into(),
+        multi: true,
+        watches: vec![Watch { db: 2, key: "key".into(), version: 3 }],
+        bytes_max: 4,
+        revision: 5,
+        tracker: Some(6),
+        slots_digest: 7,
+        memory_databases: Some(8),
+        ..Batch::default()
+    }
+}
+
+fn config_update() -> ConfigUpdate {
+    ConfigUpdate { version: 1, name: "timeout".into(), value: "2".into() }
+}
+
+fn near_cache_entry() -> NearCacheRequest {
+    NearCacheRequest {
+        read: Batch::default(),
+        requested_at_ns: 1,
+        key: "key".into(),
+        reply: ":2\r\n".into(),
+        ttl_ns: 3,
+    }
+}
+
+fn encode_to_owner(message: ToOwner) -> Vec<u8> {
+    Envelope { to_owner: Some(message), to_clients: None }.encode_to_vec()
+}
+
+fn encode_to_clients(message: ToClients) -> Vec<u8> {
+    Envelope { to_owner: None, to_clients: Some(message) }.encode_to_vec()
+}

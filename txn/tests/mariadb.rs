@@ -157,6 +157,9 @@ async fn pages_have_limits_and_settling_needs_the_current_mark() {
     server.sql("UPDATE triune.calls SET called_at = called_at - INTERVAL 1 HOUR");
     let backlog = outbox.backlog().await.unwrap();
     assert_eq!((backlog.transactions, backlog.oldest_ms / 600_000, backlog.rejected), (1, 6, 1));
+    let rejections = outbox.details().await.unwrap().rejections;
+    let reasons = Vec::from_iter(rejections.iter().map(|it| (it.reason.as_str(), it.transactions)));
+    assert_eq!(reasons, [("no \"ü\"", 1)]);
     assert_eq!(
         read(&mut outbox).await,
         Page { position: position(2), transactions: page.transactions[2..].into(), ..page }

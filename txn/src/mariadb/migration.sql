@@ -377,6 +377,14 @@ BEGIN
     FROM calls;
 END //
 
+-- For the console. Returns the newest reasons, each once, and then a second result, which is never empty.
+CREATE OR REPLACE PROCEDURE list_rejections(rows_max BIGINT UNSIGNED) SQL SECURITY DEFINER
+BEGIN
+    SELECT LEFT(reason, 1000), COUNT(*), TIMESTAMPDIFF(MICROSECOND, '1970-01-01', MAX(rejected_at)) DIV 1000
+    FROM rejected GROUP BY 1 ORDER BY 3 DESC, 1 LIMIT rows_max;
+    SELECT TRUE;
+END //
+
 -- Last, so that Triune reads nothing from a migration that has stopped halfway.
 CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 2 //
 

@@ -13,7 +13,8 @@ use serde_json::json;
 use super::commands;
 use super::connector::{Connector, in_time};
 use crate::source::{
-    Backlog, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement, TxnId,
+    Backlog, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection, Retention,
+    Settlement, TxnId,
 };
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
@@ -116,6 +117,12 @@ impl Outbox for MariadbOutbox {
         Ok(Backlog { transactions, oldest_ms, rejected, tracking_failure: None })
     }
 
+    async fn details(&mut self) -> Result<Details, Error> {
+        let values = (Details::REJECTIONS_MAX,);
+        let (_, rows) = self.call::<bool>("CALL triune.list_rejections(?)", values.into()).await?;
+        Ok(Details { tracks: Vec::new(), rejections: rows.into_iter().map(rejection).collect::<Result<_, _>>()? })
+    }
+
     async fn retry(&mut self) -> Result<u64, Error> {
         Ok(self.call("CALL triune.retry()", Params::Empty).await?.0)
     }
@@ -160,6 +167,12 @@ fn waiting(row: Row) -> Result<PendingTxn, Error> {
         calls.retain(|call| positions.contains(&call.number));
     }
     Ok(PendingTxn { id: TxnId(u128::from_be_bytes(id)), seq, calls })
+}
+
+/// Decodes a row of `triune.list_rejections`.
+fn rejection(row: Row) -> Result<Rejection, Error> {
+    let (reason, transactions, last_at_ms): (String, u64, u64) = columns(row)?;
+    Ok(Rejection { reason, transactions, last_at_ms })
 }
 
 /// Returns one item for the argument `reasons` of `triune.settle` for each call that has failed commands.

@@ -13,7 +13,9 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 use super::change::{Change, Origin};
 use super::connector::{self, Connector, Session};
 use super::parts::{self, Prefix};
-use crate::source::{Backlog, Call, Error, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement};
+use crate::source::{
+    Backlog, Call, Details, Error, Invalidations, Outbox, OutboxPosition, Page, Rejection, Retention, Settlement, Track,
+};
 
 /// The SQL script that creates the schema `triune`. It needs no extension or superuser, and can be run again.
 pub const MIGRATION: &str = concat!(
@@ -60,19 +62,24 @@ impl PostgresOutbox {
 
     /// Returns the last row of the result, and the rows before it.
     async fn query(&mut self, statement: &str, values: &Values<'_>) -> Result<(Row, Vec<Row>), Error> {
+        let mut rows = self.query_all(statement, values).await?;
+        let last = rows.pop().ok_or_else(|| Error::NotInstalled("a function returned no row".into()))?;
+        Ok((last, rows))
+    }
+
+    async fn query_all(&mut self, statement: &str, values: &Values<'_>) -> Result<Vec<Row>, Error> {
         // Only a call that succeeds keeps the connection for reuse. After any other, the primary may be another host.
         let kept = self.connection.take().and_then(Kept::into_open);
         let connection = match kept {
             Some(connection) => connection,
             None => Connection::open(&self.connector).await.map_err(classify)?,
         };
-        let mut rows = connection.query(statement, values).await.map_err(classify)?;
+        let rows = connection.query(statement, values).await.map_err(classify)?;
         self.connection = Some(match self.connector.outbox_lifetime {
             Some(_) => Kept::Expiring(Arc::downgrade(&connection)),
             None => Kept::Lasting(connection),
         });
-        let last = rows.pop().ok_or_else(|| Error::NotInstalled("a function returned no row".into()))?;
-        Ok((last, rows))
+        Ok(rows)
     }
 
     /// Returns the state and the first rows of one snapshot. Where necessary, it has the database prepare itself or put
@@ -236,6 +243,18 @@ impl Outbox for PostgresOutbox {
             oldest_ms: count(&row, "oldest_ms")?,
             rejected: count(&row, "rejected")?,
             tracking_failure: self.tracking_failure.clone(),
+        })
+    }
+
+    async fn details(&mut self) -> Result<Details, Error> {
+        let [tracks_max, rejections_max] = [Details::TRACKS_MAX, Details::REJECTIONS_MAX].map(|max| max as i64);
+        let values = [(&tracks_max as _, Type::INT8)];
+        let tracks = self.query_all("SELECT * FROM triune.list_tracks($1)", &values).await?;
+        let values = [(&rejections_max as _, Type::INT8)];
+        let rejections = self.query_all("SELECT * FROM triune.list_rejections($1)", &values).await?;
+        Ok(Details {
+            tracks: tracks.iter().map(track).collect::<Result<_, _>>()?,
+            rejections: rejections.iter().map(rejection).collect::<Result<_, _>>()?,
         })
     }
 
@@ -413,6 +432,27 @@ fn invalidations(row: &Row) -> Result<Vec<Call>, Error> {
         return Ok(vec![invalidation(db, get(row, "key")?, 0)]);
     };
     Ok(Change(&change).decode().cache_keys.iter().map(|key| invalidation(db, key.as_bytes(), 0)).collect())
+}
+
+/// Converts a row of `triune.list_tracks`.
+fn track(row: &Row) -> Result<Track, Error> {
+    Ok(Track {
+        table: get(row, "relation")?,
+        topic: get(row, "topic")?,
+        invalidate: get(row, "invalidate")?,
+        state: get(row, "state")?,
+        backfilled_rows: count(row, "backfilled_rows")?,
+        problem: get(row, "problem")?,
+    })
+}
+
+/// Converts a row of `triune.list_rejections`.
+fn rejection(row: &Row) -> Result<Rejection, Error> {
+    Ok(Rejection {
+        reason: get(row, "reason")?,
+        transactions: count(row, "transactions")?,
+        last_at_ms: count(row, "last_at_ms")?,
+    })
 }
 
 /// Only a manual edit puts a number out of range. `u8::MAX` is no valid database, so the transaction is rejected and

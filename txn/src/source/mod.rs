@@ -44,8 +44,8 @@ mod waits;
 
 pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
-    Backlog, Call, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement,
-    TxnId,
+    Backlog, Call, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection,
+    Retention, Settlement, Track, TxnId,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};

@@ -38,6 +38,9 @@ pub trait Outbox: Send {
     /// Counts the pending and the rejected transactions. It writes nothing.
     async fn backlog(&mut self) -> Result<Backlog, Error>;
 
+    /// Lists the tracked tables and the reasons for the newest rejections. It writes nothing.
+    async fn details(&mut self) -> Result<Details, Error>;
+
     /// Requeues the rejected transactions ahead of all pending ones. Returns the number of transactions.
     async fn retry(&mut self) -> Result<u64, Error>;
 
@@ -184,6 +187,62 @@ pub struct Backlog {
     /// outdated, if there is such a table.
     #[prost(string, optional, tag = "4")]
     pub tracking_failure: Option<String>,
+}
+
+/// What an operator looks up in the database. Any role that writes there can influence the texts, and a reason can quote
+/// a key.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Details {
+    /// At most [`Self::TRACKS_MAX`] tracks: first those with a problem, and then by the name of the table.
+    #[prost(message, repeated, tag = "1")]
+    pub tracks: Vec<Track>,
+    /// At most [`Self::REJECTIONS_MAX`] different reasons in the dead-letter table, newest first.
+    #[prost(message, repeated, tag = "2")]
+    pub rejections: Vec<Rejection>,
+}
+
+impl Details {
+    /// The bound of [`Self::tracks`].
+    pub const TRACKS_MAX: usize = 200;
+    /// The bound of [`Self::rejections`].
+    pub const REJECTIONS_MAX: usize = 20;
+}
+
+/// One row of the view `triune.tracked`. Long texts are truncated.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Track {
+    /// The table's name, with its schema.
+    #[prost(string, tag = "1")]
+    pub table: String,
+    /// The topic that gets the table's changes.
+    #[prost(string, optional, tag = "2")]
+    pub topic: Option<String>,
+    /// The template of the cache key that a change invalidates.
+    #[prost(string, optional, tag = "3")]
+    pub invalidate: Option<String>,
+    /// `ok`, `backfilling`, `outdated` or `failing`.
+    #[prost(string, tag = "4")]
+    pub state: String,
+    /// How many existing rows the backfill has recorded.
+    #[prost(uint64, tag = "5")]
+    pub backfilled_rows: u64,
+    /// Why the track is failing or outdated, and what to do.
+    #[prost(string, optional, tag = "6")]
+    pub problem: Option<String>,
+}
+
+/// The transactions in the dead-letter table that share a reason.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Rejection {
+    /// The first 1,000 characters of the reason.
+    #[prost(string, tag = "1")]
+    pub reason: String,
+    /// The number of transactions.
+    #[prost(uint64, tag = "2")]
+    pub transactions: u64,
+    /// When the last one was rejected, as Unix time in ms by the database's clock.
+    #[prost(uint64, tag = "3")]
+    pub last_at_ms: u64,
 }
 
 /// Why a call to the database failed. A source retries in every case. No text may contain a password.

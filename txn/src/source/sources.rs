@@ -10,14 +10,14 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use triune_member::MemberClient;
 use triune_member::host::{Host, Relay};
 use triune_transport::{Channel, ServiceId};
 
 use super::client::StoreClient;
 use super::cursor::{Cursor, CursorRow, CursorState};
-use super::outbox::{Backlog, Error, Outbox, Retention};
+use super::outbox::{Backlog, Details, Error, Outbox, Retention};
 use super::reader::CloneCheck;
 use super::task::{Signals, Sink, Task, leads};
 
@@ -58,6 +58,8 @@ pub struct Report {
     pub backlog: Option<Backlog>,
     /// Why the last round failed, or why there is no backlog. The source retries automatically.
     pub failure: Option<String>,
+    /// `None` unless the report is one of [`Sources::detailed_reports`], and the database has responded.
+    pub details: Option<Details>,
 }
 
 impl Report {
@@ -98,13 +100,15 @@ struct Request {
     wait_for: Option<String>,
     #[prost(uint64, tag = "2")]
     timeout_ms: u64,
+    #[prost(bool, tag = "3")]
+    wants_details: bool,
 }
 
 impl Request {
-    const REPORTS: Self = Self { wait_for: None, timeout_ms: 0 };
+    const REPORTS: Self = Self { wait_for: None, timeout_ms: 0, wants_details: false };
 
     fn wait(source: &str) -> Self {
-        Self { wait_for: Some(source.to_owned()), timeout_ms: 0 }
+        Self { wait_for: Some(source.to_owned()), ..Self::REPORTS }
     }
 }
 
@@ -132,17 +136,19 @@ struct WireReport {
     backlog: Option<Backlog>,
     #[prost(string, optional, tag = "5")]
     failure: Option<String>,
+    #[prost(message, optional, tag = "6")]
+    details: Option<Details>,
 }
 
 impl From<Report> for WireReport {
-    fn from(Report { name, is_configured, cursor, backlog, failure }: Report) -> Self {
-        Self { name, is_configured, cursor: cursor.map(CursorRow::from), backlog, failure }
+    fn from(Report { name, is_configured, cursor, backlog, failure, details }: Report) -> Self {
+        Self { name, is_configured, cursor: cursor.map(CursorRow::from), backlog, failure, details }
     }
 }
 
 impl From<WireReport> for Report {
-    fn from(WireReport { name, is_configured, cursor, backlog, failure }: WireReport) -> Self {
-        Self { name, is_configured, cursor: cursor.map(Cursor::from), backlog, failure }
+    fn from(WireReport { name, is_configured, cursor, backlog, failure, details }: WireReport) -> Self {
+        Self { name, is_configured, cursor: cursor.map(Cursor::from), backlog, failure, details }
     }
 }
 
@@ -190,6 +196,14 @@ impl Sources {
     /// If no leader responds within four seconds.
     pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
         self.call_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
+    }
+
+    /// Like [`Self::reports`], with the [`Details`] of each source. These cost further queries, in the same two seconds.
+    ///
+    /// # Errors
+    /// If no leader responds within four seconds.
+    pub async fn detailed_reports(&self) -> Result<Vec<Report>, SourceError> {
+        self.call_leader(Request { wants_details: true, ..Request::REPORTS }, 2 * BACKLOG_TIMEOUT).await
     }
 
     /// Requeues the source's rejected transactions, and returns their number.
@@ -260,11 +274,11 @@ impl Sources {
     /// Handles a [`Request`]. A member that no longer leads lets a wait time out, and the sender retries at the new
     /// leader.
     async fn respond(self, request: Bytes) -> Bytes {
-        let Request { wait_for, timeout_ms } = Request::decode(request).unwrap_or_default();
+        let Request { wait_for, timeout_ms, wants_details } = Request::decode(request).unwrap_or_default();
         let work = async {
             match wait_for {
                 Some(name) => self.wait_here(&name).await.map(|()| Vec::new()),
-                None => self.report_here().await,
+                None => self.report_here(wants_details).await,
             }
         };
         let response = match timeout(Duration::from_millis(timeout_ms), work).await {
@@ -303,10 +317,10 @@ impl Sources {
         }
     }
 
-    async fn report_here(&self) -> Result<Vec<Report>, String> {
+    async fn report_here(&self, wants_details: bool) -> Result<Vec<Report>, String> {
         let mut queries = JoinSet::new();
         for (name, database) in &self.0.databases {
-            queries.spawn(report(name.clone(), Arc::clone(database)));
+            queries.spawn(report(name.clone(), Arc::clone(database), wants_details));
         }
         let mut reports: BTreeMap<_, _> =
             queries.join_all().await.into_iter().map(|report| (report.name.clone(), report)).collect();
@@ -324,7 +338,8 @@ impl fmt::Debug for Sources {
     }
 }
 
-async fn report(name: String, database: Arc<Database>) -> Report {
+async fn report(name: String, database: Arc<Database>, wants_details: bool) -> Report {
+    let deadline = Instant::now() + BACKLOG_TIMEOUT;
     let query = async {
         let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
         // The query continues after the timeout. Otherwise it would never get past an unresponsive host to the new
@@ -332,11 +347,25 @@ async fn report(name: String, database: Arc<Database>) -> Report {
         tokio::spawn(async move { outbox.backlog().await }).await
     };
     // A timeout or a panic leaves the report without a backlog. Only an error of the database counts as a failure.
-    let answer = timeout(BACKLOG_TIMEOUT, query).await.ok().and_then(Result::ok);
+    let answer = timeout_at(deadline, query).await.ok().and_then(Result::ok);
     let backlog = answer.transpose();
     let failure = database.signals.progress.borrow().failure.clone();
     let failure = failure.or_else(|| backlog.as_ref().err().map(ToString::to_string));
-    Report { name, is_configured: true, cursor: None, backlog: backlog.unwrap_or_default(), failure }
+    let backlog = backlog.unwrap_or_default();
+    let details = if wants_details && backlog.is_some() {
+        timeout_at(deadline, details(&name, &database)).await.unwrap_or_default()
+    } else {
+        None
+    };
+    Report { name, is_configured: true, cursor: None, backlog, failure, details }
+}
+
+/// The source works without its details, so an error is not a failure of the source.
+async fn details(source: &str, database: &Database) -> Option<Details> {
+    let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
+    // If this is cancelled, the query keeps the lock. So a slow database never runs two of them at once.
+    let details = tokio::spawn(async move { outbox.details().await }).await.ok()?;
+    details.inspect_err(|error| tracing::debug!(source, %error, "cannot list the tracks and rejections")).ok()
 }
 
 const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Service };

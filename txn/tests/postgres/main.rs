@@ -92,6 +92,7 @@ async fn drained(outbox: &mut PostgresOutbox) -> Vec<String> {
 async fn call_the_rest(outbox: &mut PostgresOutbox) {
     outbox.probe().await.unwrap();
     outbox.backlog().await.unwrap();
+    outbox.details().await.unwrap();
     outbox.retry().await.unwrap();
     outbox.invalidations(None).await.unwrap();
     outbox.maintain(Retention { time: Duration::ZERO, bytes: 0 }).await.unwrap();

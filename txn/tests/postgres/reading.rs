@@ -68,6 +68,9 @@ async fn settling_needs_the_current_mark_and_keeps_what_was_rejected() {
     assert_eq!(kept, ["b", "c"].map(|key| format!(r"{key}|no\u{{0}} \u{{fc}}")).join("\n"));
     let backlog = outbox.backlog().await.unwrap();
     assert_eq!((backlog.transactions, backlog.oldest_ms / 600_000, backlog.rejected), (1, 6, 1));
+    let rejections = outbox.details().await.unwrap().rejections;
+    let reasons = Vec::from_iter(rejections.iter().map(|it| (it.reason.as_str(), it.transactions)));
+    assert_eq!(reasons, [(r"no\u{0} \u{fc}", 1)]);
     drain(&mut outbox).await;
     assert_eq!(outbox.backlog().await.unwrap(), Backlog { rejected: 1, ..Backlog::default() });
     assert_eq!(server.sql("SELECT count(*) FROM triune.calls"), "0");

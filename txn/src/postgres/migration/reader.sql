@@ -713,3 +713,20 @@ BEGIN
     END IF;
     seen := present;
 END $$;
+
+-- For the console. The tracks with a problem come first.
+CREATE OR REPLACE FUNCTION triune.list_tracks(rows_max bigint)
+RETURNS TABLE (relation text, topic text, invalidate text, state text, backfilled_rows bigint, problem text)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+    SELECT t.relation::text, left(t.topic, 1000), left(t.invalidate, 1000), t.state, t.backfilled_rows,
+        left(coalesce(t.failure, t.outdated), 1000)
+    FROM triune.tracked AS t ORDER BY t.failure IS NULL, t.outdated IS NULL, 1, t.name LIMIT rows_max
+$$;
+
+-- For the console. One cause often rejects many transactions, so each reason is listed once.
+CREATE OR REPLACE FUNCTION triune.list_rejections(rows_max bigint)
+RETURNS TABLE (reason text, transactions bigint, last_at_ms bigint)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+    SELECT left(r.reason, 1000), count(DISTINCT r.txn), (extract(epoch FROM max(r.rejected_at)) * 1000)::bigint
+    FROM triune.rejected AS r GROUP BY 1 ORDER BY max(r.rejected_at) DESC, 1 LIMIT rows_max
+$$;

@@ -45,7 +45,8 @@ BEGIN
             WHEN 'source' THEN ARRAY[
                 'USAGE ON SCHEMA triune_tracks', 'SELECT ON triune.tracked',
                 'EXECUTE ON FUNCTION triune.read, triune.prepare, triune.order_changes, triune.settle, triune.knock, '
-                'triune.invalidations, triune.retry, triune.maintain, triune.backlog, triune.mark_problems, triune.due_tracks']
+                'triune.invalidations, triune.retry, triune.maintain, triune.backlog, triune.mark_problems, triune.due_tracks, '
+                'triune.list_tracks, triune.list_rejections']
         END;
         IF objects IS NULL THEN
             RETURN triune.refuse(format(

@@ -32,7 +32,14 @@ set -eE
 trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 ip link set lo up
 # The binary is built already.
-cargo() { [[ $* == build ]] && mkdir -p target/debug && ln -s "$(command -v triune)" target/debug; }
+cargo() {
+    case $* in
+    build*) mkdir -p target/debug && ln -s "$(command -v triune)" target/debug ;;
+    "run -- dev") another_terminal triune dev ;;
+    "test --workspace") ;; # The gate has a step for this.
+    *) false ;;
+    esac
+}
 another_terminal() {
     rm -f dev.out
     "$@" &>dev.out &
@@ -73,7 +80,8 @@ def sessions():
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
     return {
-        "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n.*the three stores agree\n"),
+        "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n"),
+        "order": (page("examples/order/README.md", end="## On etcd"), r"the three stores agree\n"),
         "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
         "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),

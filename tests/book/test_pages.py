@@ -75,8 +75,9 @@ redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen j
 def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
     users = page("docs/operating/users.md")
-    transactions = page("docs/using/transactions.md") + page("docs/using/transactions.md")
-    stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "queue", "queue-consumers"))
+    transactions = page("docs/using/transactions.md")
+    stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "memory-databases"))
+    stores += page("docs/using/queue.md", end="## Kafka transactions")
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
     return {

@@ -74,7 +74,7 @@ redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen j
 
 def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
-    users = page("docs/operating/users.md")
+    users = page("docs/operating/users.md", end="## Permissions")
     transactions = page("docs/using/transactions.md")
     stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "memory-databases"))
     stores += page("docs/using/queue.md", end="## Kafka transactions")

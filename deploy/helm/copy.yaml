@@ -1,4 +1,4 @@
-# Values for a restored copy alongside the release `triune`. Pass them after your own; see "Recovery on Kubernetes" in the book.
+# Values for a restored copy alongside the release `triune`. Pass them after your own; see "Kubernetes" in the book.
 
 # What the copy shares with that release. Change these if you have your own Secret or account.
 rootSecret: triune-root

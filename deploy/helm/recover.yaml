@@ -1,4 +1,4 @@
-# Runs `triune recover` on the volume of a stopped member. Set the image and the claim, and see "Recovery on Kubernetes" in the book.
+# Runs `triune recover` on the volume of a stopped member. Set the image and the claim, and see "Kubernetes" in the book.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -8,7 +8,7 @@ spec:
   # The volume may be bound to a node with taints.
   tolerations: [{operator: Exists, effect: NoSchedule}]
   imagePullSecrets: []    # as in your values
-  securityContext:
+  securityContext:        # add runAsUser and runAsGroup if your podSecurityContext has others than the image
     runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault

@@ -1,8 +1,9 @@
-# "Kubernetes" in the book has an example for each part.
+# "Kubernetes" in the book has examples.
 
 # The number of members: 1 to 128. Change it with `helm upgrade`, which also adds and removes the members.
 replicas: 3
 # Data groups keep new topics and cache slots on three members each. Plan 8 for every 3 members. They are never removed.
+# One upgrade cannot both add data groups and remove members.
 dataGroups: 0
 # Requires a different node for each member. Otherwise that is only preferred.
 separateNodes: false
@@ -15,7 +16,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# An upgrade cannot change these two.
+# An upgrade cannot change these two. `helm uninstall` keeps the claims and the generated Secrets.
 storage:
   size: 10Gi
   className: ""
@@ -39,7 +40,7 @@ users: {}
 #   shop: {secret: shop-database, key: url}
 sources: {}
 
-# Single sign-on.
+# Single sign-on. For the tokens of service accounts, `kubectl get --raw /.well-known/openid-configuration` shows the issuer.
 oidc:
   issuer: ""
   audience: triune
@@ -69,7 +70,7 @@ archive:
   allowStandby: false     # lets `triune promote`, and so anyone who can write to the archive, stop this cluster
   identitySecret: ""      # with the age private key as `identity`, for a restore or a standby
 
-# Restores the volumes of a new installation from an archive or a backup.
+# Restores the volumes of a new installation from an archive or a backup. Only `helm install` can do that.
 restore:
   from: ""
   at: ""                  # such as 2026-12-29T14:03:07Z; an archive needs it
@@ -86,7 +87,7 @@ monitoring:
   labels: {}              # must match your Prometheus' selectors for both
   secret: ""              # with `username: prometheus` and `password`; otherwise the chart generates it
 
-# Only members reach the peer port.
+# Only members reach the peer port, if your network plugin enforces policies.
 networkPolicy:
   enabled: true
   clients: []             # allowed sources for the other ports, as in a NetworkPolicy's `from`; the default is everyone
@@ -106,9 +107,21 @@ extraVolumeMounts: []
 affinity: {}              # replaces the rule that keeps the members on different nodes
 nodeSelector: {}
 tolerations: []
-podAnnotations: {}
+priorityClassName: ""
+commonLabels: {}          # for all objects and pods
+podLabels: {}             # for the pods of the members and of the Jobs
+podAnnotations: {}        # for the pods of the members
 clusterDomain: cluster.local
 listenHost: 0.0.0.0       # "::" if the pods have IPv6 addresses
+
+# For all pods. Any user works. Where the platform assigns one, as OpenShift does, set the three IDs to null.
+podSecurityContext:
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
 
 # Stops all pods, and keeps the members and their volumes. Set it back with `helm upgrade --no-hooks`.
 stopped: false

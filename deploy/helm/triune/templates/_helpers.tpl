@@ -58,20 +58,24 @@ app.kubernetes.io/component: member
 app.kubernetes.io/name: triune
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
-{{/* What the pods of the members and of the Jobs share. It meets the Pod Security Standard "restricted". */}}
+{{/* The labels of a Job's pod. They do not match the selector of the members. */}}
+{{- define "triune.jobLabels" -}}
+{{ merge (dict) .Values.podLabels (include "triune.labels" . | fromYaml) | toJson }}
+{{- end }}
+
+{{/* What the pods of the members and of the Jobs share. By default it meets the Pod Security Standard "restricted". */}}
 {{- define "triune.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
+securityContext: {{ toJson .Values.podSecurityContext }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}

@@ -31,7 +31,7 @@ spec:
 {{- end }}
   template:
     metadata:
-      labels: {{- include "triune.labels" $ | nindent 8 }}
+      labels: {{ include "triune.jobLabels" $ }}
     spec:
       {{- include "triune.pod" $ | nindent 6 }}
       restartPolicy: Never

@@ -22,7 +22,7 @@ spec:
     matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{ $selector }}
+      labels: {{ merge (fromJson $selector) .Values.podLabels .Values.commonLabels | toJson }}
       {{- /* Annotations have the same syntax in all kinds of object. */}}
       annotations: {{ merge (dict) .Values.podAnnotations .Values.external.annotations (.Values.serviceAccount.annotations | default dict) | toJson }}
     spec:

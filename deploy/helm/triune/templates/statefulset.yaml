@@ -26,7 +26,7 @@ spec:
     matchLabels: {{- include "triune.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "triune.selector" . | nindent 8 }}
+      labels: {{ merge (include "triune.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toJson }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "triune.member" . | nindent 6 }}

@@ -21,7 +21,7 @@ spec:
   backoffLimit: 6
   template:
     metadata:
-      labels: {{- include "triune.labels" . | nindent 8 }}
+      labels: {{ include "triune.jobLabels" . }}
     spec:
       {{- include "triune.pod" . | nindent 6 }}
       restartPolicy: Never

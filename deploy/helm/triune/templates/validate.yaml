@@ -3,7 +3,7 @@ Rejects what the schema cannot: values that conflict with each other or with the
 point. Helm renders the templates from z to a, so these messages come first.
 */}}
 {{- $name := include "triune.name" . }}
-{{- if not (hasKey .Values "history") }}
+{{- if not (and (hasKey .Values "history") (hasKey .Values "priorityClassName")) }}
 {{- fail "--reuse-values hides the values that this version of the chart adds; use --reset-then-reuse-values" }}
 {{- end }}
 

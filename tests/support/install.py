@@ -82,14 +82,13 @@ def tools():
 
 def macos():
     """Rust's target for macOS, and cargo-zigbuild, which compiles C and links for it with Zig."""
-    packages = "ziglang==0.17.0", "cargo-zigbuild==0.24.0"
-
-    def build(directory):
-        run(sys.executable, "-m", "venv", directory)
-        run(directory / "bin/pip", "install", "--quiet", "--no-compile", *packages)
-
     run("rustup", "--quiet", "target", "add", "aarch64-apple-darwin")
-    return once("zigbuild", build, packages, stamp="complete") / "bin"
+    return pip("zigbuild", "ziglang==0.17.0", "cargo-zigbuild==0.24.0")
+
+
+def maturin():
+    """maturin and wheel, with which scripts/wheel makes the Python package."""
+    return pip("maturin", "maturin==1.17.3", "wheel==0.48.0")
 
 
 @cache
@@ -259,6 +258,16 @@ def conda(name, program, *packages):
                 shutil.rmtree(prefix, ignore_errors=True)
                 run("micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", *packages)
     return prefix / "bin"
+
+
+def pip(name, *packages):
+    """Creates a virtual environment with these pinned packages, unless it exists."""
+
+    def build(directory):
+        run(sys.executable, "-m", "venv", directory)
+        run(directory / "bin/pip", "install", "--quiet", "--no-compile", *packages)
+
+    return once(name, build, packages, stamp="complete") / "bin"
 
 
 def npm(directory, *arguments):

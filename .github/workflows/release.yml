@@ -10,34 +10,47 @@ permissions:
 jobs:
   build:
     strategy:
+      fail-fast: false
       matrix:
-        runner: [ubuntu-latest, ubuntu-24.04-arm]
+        runner: [ubuntu-latest, ubuntu-24.04-arm, macos-latest]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
+      - run: rustup update --no-self-update stable
       - name: Check that the tag names this version, and that its formats are kept
         run: |
           version=$(cargo pkgid -p triune-node | sed 's/.*@//')
           test "$GITHUB_REF_NAME" = "v$version"
           test -d "tests/fixtures/$version"
       - name: Install what the profile-guided optimisation needs
-        if: runner.arch == 'X64'
+        if: runner.os == 'Linux' && runner.arch == 'X64'
         run: |
           sudo apt-get update
           sudo apt-get install --yes bolt-19 kcat
           echo BOLT=llvm-bolt-19 >>"$GITHUB_ENV"
-      - name: Build the archive and the image
+      - name: Build the archive and the wheel
         run: |
           archive=$(scripts/release)
-          folder=${archive%.tar.gz}
-          image=triune:${GITHUB_REF_NAME#v}
-          docker build -f "$folder/deploy/Containerfile" -t "$image" "$folder"
-          docker run --rm "$image" --version
+          wheel=$(scripts/wheel "${archive%.tar.gz}")
           mkdir out
-          cp "$archive" "$archive.sha256" out
+          cp "$archive" "$archive.sha256" "$wheel" out
+          echo "UNPACKED=${archive%.tar.gz}" >>"$GITHUB_ENV"
+      - name: Test the wheel in a clean environment
+        run: |
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install --no-index out/*.whl
+          "$RUNNER_TEMP/venv/bin/triune" dev -- python3 tests/deploy/probe.py
+      - name: Build and test the image
+        if: runner.os == 'Linux'
+        run: |
+          image=triune:${GITHUB_REF_NAME#v}
+          docker build -f "$UNPACKED/deploy/Containerfile" -t "$image" "$UNPACKED"
+          docker compose -f "$UNPACKED/deploy/compose.yaml" up --wait
+          REDIS_URL=redis://127.0.0.1:6379 KAFKA_BOOTSTRAP_SERVERS=127.0.0.1:9092 ETCD_ENDPOINTS=127.0.0.1:2379 \
+              python3 tests/deploy/probe.py
           cd out
-          saved=$(basename "$folder")-image.tar.gz
+          saved=$(basename "$UNPACKED")-image.tar.gz
           docker save "$image" | gzip >"$saved"
           sha256sum "$saved" >"$saved.sha256"
       - uses: actions/upload-artifact@v4

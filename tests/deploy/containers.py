@@ -104,6 +104,13 @@ class Sandbox:
         with open(runtime.directory / f"{self.name}.log", "a") as log:
             return Popen(["ip", "netns", "exec", self.link, "sh", "-c", script], stdout=log, stderr=log)
 
+    def publish(self, port):
+        """Forwards `HOST:PORT:PORT` as Docker does, so that connections come from the container's gateway."""
+        host, outer, inner = port.split(":")
+        sh("ip", "-n", self.link, "route", "replace", "default", "via", "10.0.0.1")
+        Popen(["socat", f"TCP-LISTEN:{outer},bind={host},fork", f"TCP:{self.address}:{inner}"])
+        until("the port is published", lambda: sh("ss", "-Hltn", "src", f"{host}:{outer}"))
+
     def close(self):
         """The address goes silent, as after the loss of a machine."""
         if self.dns_name:

@@ -1,10 +1,11 @@
-"""Checks a release archive as its user would: the unit, the image, the compose file and the chart. Needs root."""
+"""Checks a release archive as its user would: the wheel, unit, image, compose file and chart. Needs root."""
 
 import json
 import os
 import shlex
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,7 @@ in_namespaces = pytest.mark.isolated("unshare", "--net", "--mount", "--pid", "--
 @pytest.fixture(scope="module")
 def release(pytestconfig, tmp_path_factory):
     """The directory of the unpacked archive."""
-    install.programs("buildah", "docker-compose", "systemd-analyze")
+    install.programs("buildah", "docker-compose", "socat", "systemd-analyze")
     archive = Path(pytestconfig.getoption("release_archive") or output(ROOT / "scripts/release")).resolve()
     directory = tmp_path_factory.mktemp("release")
     sh("sha256sum", "--check", f"{archive}.sha256", cwd=archive.parent)
@@ -61,6 +62,29 @@ def test_chart_on_kubernetes(release, tmp_path, postgres_bin):
     check_production(kubelet, release / "triune", postgres_bin)
 
 
+def test_wheel(release, tmp_path):
+    wheel = Path(output(ROOT / "scripts/wheel", release))
+    environment = tmp_path / "venv"
+    sh(sys.executable, "-m", "venv", environment)
+    sh(environment / "bin/pip", "install", "--no-index", wheel)
+    assert (environment / "bin/triune").read_bytes() == (release / "triune").read_bytes()
+
+    version = sh(release / "triune", "--version").split()[1]
+    info = f"triune-{version}.dist-info"
+    licenses = [path.name for path in release.glob("LICENSE*")]
+    assert "LICENSES-THIRD-PARTY" in licenses
+    with zipfile.ZipFile(wheel) as contents:
+        assert {name for name in contents.namelist() if not name.startswith(info)} == {
+            f"triune-{version}.data/scripts/triune"
+        }
+        for name in licenses:
+            assert contents.read(f"{info}/licenses/{name}") == (release / name).read_bytes()
+            assert f"License-File: {name}\n" in contents.read(f"{info}/METADATA").decode()
+
+    probe = "triune", "dev", "--", "python", ROOT / "tests/deploy/probe.py"
+    assert sh(*probe, cwd=tmp_path, env={"PATH": str(environment / "bin")}).count("replies") == 3
+
+
 def test_systemd_unit(release, tmp_path):
     unit = tmp_path / "triune.service"
     unit.write_text((release / "deploy/triune.service").read_text().replace("/usr/local/bin", str(release)))
@@ -78,6 +102,7 @@ def test_chart_is_valid(release, tmp_path, monkeypatch):
     other += (
         ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
     )
+    other += ",commonLabels.q=r,podLabels.s=t,priorityClassName=u,podSecurityContext.fsGroup=null"
     restore, standby = f"{other},restore.from=s3://a/d", f"{other},standby.url=s3://a/c"
     for values in (
         "replicas=1",
@@ -91,6 +116,38 @@ def test_chart_is_valid(release, tmp_path, monkeypatch):
     # Tools that only render the chart must get the same objects each time.
     own_secrets = "--set=tlsSecret=a,rootSecret=b,monitoring.enabled=true,monitoring.secret=c"
     assert sh("helm", "template", CHART, own_secrets) == sh("helm", "template", CHART, own_secrets)
+
+
+def render(values):
+    """Returns the objects of a chart that has all Jobs, and the templates of their pods."""
+    values += ",dataGroups=8,users.web.permissions={--all}"
+    objects = [it for it in yaml.safe_load_all(sh("helm", "template", ROOT / CHART, f"--set={values}")) if it]
+    owners = [it for it in objects if "template" in it.get("spec", {})]
+    assert sorted(it["kind"] for it in owners) == ["Deployment", "Job", "Job", "Job", "Job", "StatefulSet"]
+    return objects, [it["spec"]["template"] for it in owners]
+
+
+def test_chart_passes_labels_and_priority_to_all_pods():
+    objects, pods = render("commonLabels.team=a,commonLabels.tier=b,podLabels.tier=c,priorityClassName=high")
+    for it in objects:
+        assert it["metadata"]["labels"].items() >= {"team": "a", "tier": "b"}.items(), it["kind"]
+    for pod in pods:
+        assert pod["metadata"]["labels"].items() >= {"team": "a", "tier": "c"}.items()
+        assert pod["spec"]["priorityClassName"] == "high"
+    # A StatefulSet's selector cannot change, and must not match the pod of a Job.
+    [selector] = [it["spec"]["selector"]["matchLabels"] for it in objects if it["kind"] == "StatefulSet"]
+    assert all(name.startswith("app.kubernetes.io/") for name in selector)
+    assert sum(pod["metadata"]["labels"].items() >= selector.items() for pod in pods) == 1
+
+
+@pytest.mark.parametrize(("value", "expected"), [("1000680000", 1000680000), ("null", None)])
+def test_chart_runs_as_another_user_or_the_one_of_the_platform(value, expected):
+    ids = "runAsUser", "runAsGroup", "fsGroup"
+    _, pods = render(",".join(f"podSecurityContext.{name}={value}" for name in ids))
+    for pod in pods:
+        context = pod["spec"]["securityContext"]
+        assert [context.get(name) for name in ids] == [expected] * 3
+        assert context["runAsNonRoot"]
 
 
 INVALID_VALUES = {
@@ -111,12 +168,15 @@ INVALID_VALUES = {
     "dataGroups=8,membersJob=false": "needs membersJob",
     "separateNodes=true,affinity.nodeAffinity.a=b": "only one of them",
     "history=null": "--reset-then-reuse-values",
+    "priorityClassName=null": "--reset-then-reuse-values",
+    r"podLabels.app\.kubernetes\.io/component=member": "app.kubernetes.io/component",
+    "podSecurityContext.runAsUser=triune": "/podSecurityContext/runAsUser",
 }
 
 
 @pytest.mark.parametrize("values", INVALID_VALUES)
-def test_chart_rejects_invalid_values(release, values):
-    assert_rejected(INVALID_VALUES[values], "template", "shop", release / CHART, f"--set={values}")
+def test_chart_rejects_invalid_values(values):
+    assert_rejected(INVALID_VALUES[values], "template", "shop", ROOT / CHART, f"--set={values}")
 
 
 def check_late_name(runtime):
@@ -132,25 +192,37 @@ def check_late_name(runtime):
 
 
 def check_compose(runtime):
-    services = yaml.safe_load(sh("docker-compose", "-f", "deploy/compose.yaml", "config"))["services"]
-    members = []
-    for name, service in services.items():
-        # A named volume begins as a copy of the image's directory.
-        volume = runtime.directory / f"compose-{name}"
-        sh("cp", "-a", runtime.root / "data", volume)
-        sandbox = Sandbox(runtime, name, name)
-        members.append(
-            (sandbox, sandbox.start(shlex.split(service["command"]), service["environment"], {"/data": volume}))
-        )
-    for (sandbox, _), service in zip(members, services.values()):
+    service = yaml.safe_load(sh("docker-compose", "-f", "deploy/compose.yaml", "config"))["services"]["triune"]
+    # A named volume begins as a copy of the image's directory.
+    volume = runtime.directory / "compose"
+    sh("cp", "-a", runtime.root / "data", volume)
+
+    def up():
+        sandbox = Sandbox(runtime, "compose", "triune")
+        process = sandbox.start(shlex.split(service["command"]), {}, {"/data": volume})
         until("it is healthy", lambda: sandbox.start([], {}, {}, service["healthcheck"]["test"][1:]).wait() == 0)
-    load = Load(lambda: list(services))
+        return sandbox, process
+
+    sandbox, process = up()
+    load = Load(lambda: ["triune"])
     load.stop()
-    load.verify("m1")
-    for _, process in members:
-        process.terminate()
-        assert process.wait() == 0
-    say(f"the image serves all three protocols as the compose file runs it: {len(load.acknowledged)} commits")
+    process.terminate()
+    assert process.wait() == 0
+    sandbox.close()
+
+    # A new container has another address, and continues with the volume.
+    sandbox, process = up()
+    for port in yaml.safe_load(Path("deploy/compose.yaml").read_text())["services"]["triune"]["ports"]:
+        sandbox.publish(port)
+    load.verify("127.0.0.1")
+    # Unlike here, the host of a real engine may have no route to the container.
+    assert " at 127.0.0.1:9092" in sh("kcat", "-b", "127.0.0.1", "-L")
+    in_other_container = "ip", "netns", "exec", Sandbox(runtime, "application").link
+    records = sh(*in_other_container, "kcat", "-b", "triune", "-C", "-t", "orders", "-e", "-q").split()
+    assert load.acknowledged <= set(records)
+    process.terminate()
+    assert process.wait() == 0
+    say(f"the compose file serves the host and another container: {len(load.acknowledged)} commits")
 
 
 def check_chart(chart):
@@ -251,6 +323,7 @@ def check_rejected_upgrades():
         "storage.className=fast": "cannot change storage.className",
         "resources.requests.memory=4Gi": "must be less than or equal to memory limit",
         "serviceAccount.annotations.no key=a": 'Invalid value: "no key"',
+        "podLabels.team=no value": 'Invalid value: "no value"',
         "extraVolumeMounts[0].name=none,extraVolumeMounts[0].mountPath=/none": 'Not found: "none"',
         "external.domain=example.com,external.sourceRanges={10.0.0/8}": "10.0.0/8",
     }.items():

@@ -66,11 +66,22 @@ impl Archive {
 
     /// Returns one sentence for the age, one for encryption, one for the last gap, and one for each standby.
     pub fn summary(&self) -> String {
-        let mut text = if self.last_cut_ms.is_none() && self.last_gap.is_none() {
-            "The archive has no restore point yet.".into()
-        } else {
+        let age = if self.has_restore_point() {
             format!("The archive is {} behind.", duration(self.age_ms))
+        } else {
+            "The archive has no restore point yet.".into()
         };
+        age + &self.details()
+    }
+
+    /// During a gap, the restore points from before it remain.
+    pub(crate) const fn has_restore_point(&self) -> bool {
+        self.last_cut_ms.is_some() || self.last_gap.is_some()
+    }
+
+    /// Returns the sentences of the summary that follow the age, each with a space before it.
+    pub(crate) fn details(&self) -> String {
+        let mut text = String::new();
         if !self.recipients.is_empty() {
             text += " It is encrypted.";
         }

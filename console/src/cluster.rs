@@ -16,6 +16,7 @@ use crate::commits::{CommitCounts, sum_by_origin};
 use crate::fault_tolerance::{FaultTolerance, lost_zones};
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
+use crate::sources::{Lags, Source, merge_lags};
 use crate::text::{count, size};
 
 /// The whole cluster, as seen by one member. Its JSON form is the response to `GET /api/status`.
@@ -45,7 +46,19 @@ pub struct Cluster {
     /// The cross-store transactions since each reachable member started. Omitted from the JSON form.
     #[serde(skip)]
     pub commits: Vec<CommitCounts>,
-    /// Cache hits over the same period.
+    /// Their recent rate, without failed ones and those of SQL sources. Omitted from the JSON form.
+    #[serde(skip)]
+    pub client_commits_per_s: f64,
+    /// Whether a reachable member has a SQL source. Omitted from the JSON form.
+    #[serde(skip)]
+    pub has_sources: bool,
+    /// The sources at the leader's last check. Omitted from the JSON form.
+    #[serde(skip)]
+    pub sources: Vec<Source>,
+    /// By the name of a source, its longest lag in ms for each 20 seconds of Unix time. Omitted from the JSON form.
+    #[serde(skip)]
+    pub source_lags: Lags,
+    /// Cache hits since each reachable member started.
     #[serde(skip)]
     pub cache_hits: u64,
     /// Cache misses over the same period.
@@ -63,6 +76,8 @@ pub struct Member {
     pub peer_addr: String,
     /// The version of Triune that it last started with.
     pub version: String,
+    /// The member's zone, if it has one.
+    pub zone: Option<String>,
     /// The member's role in group 0.
     pub role: Role,
     /// How many groups it leads.
@@ -73,6 +88,8 @@ pub struct Member {
     pub response_ms: Option<u64>,
     /// The mean log sync latency over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
+    /// The resident memory of its process.
+    pub memory_bytes: Option<u64>,
     /// The disk usage of the data directory, as `du` counts it.
     pub disk_used_bytes: Option<u64>,
     /// The free space in the file system of the member's data directory.
@@ -120,6 +137,8 @@ impl Cluster {
         let fault_tolerance = FaultTolerance::new(topology, &running);
         let lost_zones = lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
+        // A former leader may still have its last check of the sources.
+        let leader_report = current().find(|report| report.role == Role::Leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
             name: current().map(|report| report.cluster_name.clone()).find(|it| !it.is_empty()).unwrap_or_default(),
@@ -131,6 +150,10 @@ impl Cluster {
             problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
             events: merge_events(responses.iter().flat_map(|response| response.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),
+            client_commits_per_s: current().map(|report| report.client_commits_per_s).sum(),
+            has_sources: current().any(|report| report.has_sources),
+            sources: leader_report.map(|report| report.sources.clone()).unwrap_or_default(),
+            source_lags: merge_lags(responses.iter().map(|response| &response.report.source_lags)),
             cache_hits: current().map(|report| report.cache_hits).sum(),
             cache_misses: current().map(|report| report.cache_misses).sum(),
             members,
@@ -149,14 +172,16 @@ impl Cluster {
 
 impl Member {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 10] = [
+    pub const COLUMNS: [&str; 12] = [
         "Name",
         "Role",
+        "Zone",
         "Version",
         "Groups led",
         "Lag",
         "Response time",
         "Log sync",
+        "Memory",
         "Disk used",
         "Disk free",
         "Peer address",
@@ -184,11 +209,13 @@ impl Member {
             name: record.name.clone(),
             peer_addr: record.peer_addr.clone(),
             version: record.version.clone(),
+            zone: record.zone().map(str::to_owned),
             role: report.map_or(silent, |report| report.role),
             groups_led: report.map(|report| report.groups_led),
             lag: report.and_then(lag),
             response_ms: response.took.map(|took| took.as_millis() as u64),
             sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
+            memory_bytes: report.and_then(|report| report.memory_bytes),
             disk_used_bytes: report.and_then(|report| report.disk_used_bytes),
             disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
             series: response.report.series.clone(),
@@ -198,16 +225,18 @@ impl Member {
     }
 
     /// Returns the member's table row.
-    pub fn cells(&self) -> [String; 10] {
+    pub fn cells(&self) -> [String; 12] {
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let cells = [
             text(&self.name),
             Some(self.role.to_string()),
+            self.zone.clone(),
             text(&self.version),
             self.groups_led.map(count),
             self.lag.map(count),
             self.response_ms.map(|ms| format!("{ms} ms")),
             self.sync_ms.map(|ms| format!("{ms:.1} ms")),
+            self.memory_bytes.map(size),
             self.disk_used_bytes.map(size),
             self.disk_free_bytes.map(size),
             text(&self.peer_addr),

@@ -31,6 +31,11 @@ pub struct CommitCounts {
     pub unknown: u64,
 }
 
+/// Counts the commits of all origins but SQL sources, whose commits are batches.
+pub(crate) fn committed_by_clients(all: &[CommitCounts]) -> u64 {
+    all.iter().filter(|counts| counts.origin != "source").map(|counts| counts.committed).sum()
+}
+
 /// Adds up the counts that have the same origin.
 pub(crate) fn sum_by_origin<'a>(all: impl Iterator<Item = &'a CommitCounts>) -> Vec<CommitCounts> {
     let mut sums = Vec::<CommitCounts>::new();

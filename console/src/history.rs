@@ -32,6 +32,10 @@ struct Track {
     latest: Reading,
 }
 
+/// The rate of a counter over the last [`METER_WINDOW`].
+#[derive(Debug, Default)]
+pub(crate) struct Meter(VecDeque<(Duration, u64)>);
+
 impl History {
     /// Records a sample of a timer. The first sample only sets the baseline.
     pub(crate) fn add(&mut self, name: &'static str, reading: Reading) {
@@ -63,6 +67,27 @@ impl Track {
     }
 }
 
+impl Meter {
+    /// Records the counter's value at a monotonic time.
+    pub(crate) fn add(&mut self, uptime: Duration, total: u64) {
+        self.0.push_back((uptime, total));
+        // The first sample is the latest one that is at least as old as the window.
+        while self.0.get(1).is_some_and(|(at, _)| *at + METER_WINDOW <= uptime) {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns the increase per second, or 0 until there are two samples.
+    pub(crate) fn rate(&self) -> f64 {
+        match (self.0.front(), self.0.back()) {
+            (Some((from, first)), Some((to, last))) if from < to => {
+                last.saturating_sub(*first) as f64 / to.saturating_sub(*from).as_secs_f64()
+            }
+            _ => 0.0,
+        }
+    }
+}
+
 fn point(from: &Reading, to: &Reading) -> Point {
     let timings = to.timings.since(&from.timings);
     let ms = |time: Duration| time.as_micros() as f32 / 1_000.0;
@@ -75,9 +100,21 @@ fn point(from: &Reading, to: &Reading) -> Point {
     }
 }
 
+pub(crate) const METER_WINDOW: Duration = Duration::from_secs(10);
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_meter_forgets_a_burst_after_its_window() {
+        let mut meter = Meter::default();
+        let rates = [(0, 7), (5, 57), (10, 57), (15, 57)].map(|(seconds, total)| {
+            meter.add(Duration::from_secs(seconds), total);
+            meter.rate().to_string()
+        });
+        assert_eq!(rates, ["0", "10", "5", "0"]);
+    }
 
     #[test]
     fn an_hour_is_kept_and_a_slow_request_shows_only_in_its_own_slot() {

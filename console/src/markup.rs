@@ -3,7 +3,7 @@
 use maud::{Markup, Render, html};
 
 use crate::json;
-use crate::text::{excerpt, preview};
+use crate::text::{excerpt, preview, visible};
 
 /// A column of a [`table`], with its heading.
 #[derive(Clone, Copy)]
@@ -65,9 +65,58 @@ pub(crate) fn table<const N: usize>(
     }
 }
 
-/// Renders the key stats of a page side by side, each with its label.
+/// One of the large values at the top of a page.
+pub(crate) struct Figure<'a> {
+    pub(crate) label: &'a str,
+    pub(crate) value: String,
+    pub(crate) tone: Tone,
+    /// A sentence or two below the value.
+    pub(crate) note: Option<Markup>,
+}
+
+/// The colour of a [`Figure`], in the order of urgency. Its words must say the same.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tone {
+    /// There is nothing to measure.
+    Absent,
+    Plain,
+    Good,
+    Warning,
+    Bad,
+}
+
+/// Renders figures side by side.
+pub(crate) fn figures<'a>(figures: impl IntoIterator<Item = Figure<'a>>) -> Markup {
+    let class = |tone| match tone {
+        Tone::Absent => Some("absent"),
+        Tone::Plain => None,
+        Tone::Good => Some("good"),
+        Tone::Warning => Some("warning"),
+        Tone::Bad => Some("bad"),
+    };
+    html! {
+        dl.figures {
+            @for Figure { label, value, tone, note } in figures {
+                div class=[class(tone)] { dt { (label) } dd { (value) } @if let Some(note) = note { dd.note { (note) } } }
+            }
+        }
+    }
+}
+
+/// Renders [`figures`] that have only a label and a value.
 pub(crate) fn stats<'a>(stats: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
-    html! { dl.figures { @for (label, stat) in stats { div { dt { (label) } dd { (stat) } } } } }
+    figures(stats.into_iter().map(|(label, value)| Figure { label, value, tone: Tone::Plain, note: None }))
+}
+
+/// Renders a message that terminals show too. What it has in backticks becomes code.
+pub(crate) fn prose(message: &str) -> Markup {
+    let message = visible(message);
+    html! { @for (place, part) in message.split('`').enumerate() { @if place % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// Renders the escaped name of a user or a client. A long one is shortened, and shown in full under the pointer.
+pub(crate) fn short_name(name: &str) -> Markup {
+    html! { code.short title=(name) { (name) } }
 }
 
 /// Renders a cell that may have nothing to show.

@@ -1,13 +1,14 @@
-//! Renders the console's overview page from a [`Cluster`]: problems, members, cross-store transactions, plots and
-//! events.
+//! Renders the console's overview page from a [`Cluster`]: its main figures, problems, members, cross-store
+//! transactions, plots and events.
 
 use maud::{Markup, Render as _, html};
 
 use crate::cluster::{Cluster, Member};
 use crate::commits::CommitCounts;
+use crate::figures::of_cluster;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Row, table};
-use crate::plot::{Plotter, Quantity, swatch};
+use crate::markup::{Row, figures, prose, table};
+use crate::plot::{Plotter, Quantity};
 use crate::report::{COMMIT, Event, LOG, Role};
 use crate::text::{count, utc};
 
@@ -15,16 +16,16 @@ use crate::text::{count, utc};
 pub fn overview_html(cluster: &Cluster) -> String {
     let plotter = Plotter::new(cluster);
     let page = html! {
-        p.dim { (cluster.summary()) }
-        @if cluster.problems.is_empty() { p.well { "No problems." } }
+        div.headline { (figures(of_cluster(cluster))) }
         @for problem in &cluster.problems {
-            div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) } br; (problem.advice) }
+            div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) } br; (prose(&problem.advice)) }
         }
         h2 { "Members" }
         (members(&cluster.members))
 
         h2 { "Cross-store transactions" }
-        p.dim { "Transactions that change several stores atomically. Counts are since each member started." }
+        p.dim { "Transactions that change several stores atomically, since each member started. Here, a batch of SQL transactions counts as one." }
+        (plotter.legend())
         div.commits {
             (commits(&cluster.commits))
             div.panel { (plotter.plot("Transactions per second", COMMIT, Quantity::Rate)) }
@@ -32,7 +33,8 @@ pub fn overview_html(cluster: &Cluster) -> String {
         }
 
         h2 { "Last " (plotter.span_ms / 60_000) " minutes" }
-        p.dim { "One colour per member; grey is the total. Latency charts show p99 as a thick line and p50 as a thin line." }
+        p.dim { "Latency charts show p99 as a thick line and p50 as a thin line." }
+        (plotter.legend())
         div.plots {
             @for (series, rate) in PLOTS {
                 div.panel {
@@ -49,16 +51,14 @@ pub fn overview_html(cluster: &Cluster) -> String {
 
 fn members(members: &[Member]) -> Markup {
     let columns = Member::COLUMNS.map(|heading| match heading {
-        "Name" | "Role" | "Version" | "Peer address" => Name(heading),
+        "Name" | "Role" | "Zone" | "Version" | "Peer address" => Name(heading),
         _ => Number(heading),
     });
-    let row = |(index, member): (usize, &Member)| {
-        let mut cells = member.cells().map(|cell| cell.render());
-        let [name, ..] = &mut cells;
-        *name = html! { (swatch(index)) (name) };
-        Row { cells, is_bad: member.role == Role::Unreachable }
+    let row = |member: &Member| Row {
+        cells: member.cells().map(|cell| cell.render()),
+        is_bad: member.role == Role::Unreachable,
     };
-    table("members", columns, members.iter().enumerate().map(row))
+    table("members", columns, members.iter().map(row))
 }
 
 fn commits(commits: &[CommitCounts]) -> Markup {

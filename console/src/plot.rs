@@ -1,4 +1,4 @@
-//! Draws up to an hour as SVG, with a line for each member.
+//! Draws up to an hour as SVG, with a line for each member, or one for the lag of a source.
 //!
 //! A plot also carries its values as text, which `plots.js` shows under the pointer.
 
@@ -10,7 +10,7 @@ use plotters::prelude::*;
 
 use crate::cluster::{Cluster, Member};
 use crate::report::{HISTORY_MS, Point, SAMPLE_INTERVAL, SLOT_MS};
-use crate::text::{decimal, utc};
+use crate::text::{decimal, delay, utc};
 
 /// What a plot shows of the points.
 #[derive(Clone, Copy)]
@@ -71,14 +71,41 @@ impl<'a> Plotter<'a> {
                 texts.entry(point.at_ms / SLOT_MS).or_default().extend(text);
             }
         }
+        self.figure(caption, &lines, &texts)
+    }
 
-        let (svg, area) = self.draw(&lines).unwrap_or_default();
+    /// Plots the longest lag that the leader has found in each slot.
+    pub(crate) fn source_lag(&self, source: &str) -> Markup {
+        let now_ms = self.cluster.at_ms;
+        let slots = self.cluster.source_lags.get(source).into_iter().flatten();
+        let points = slots.map(|(slot, lag_ms)| (now_ms.min(slot * SLOT_MS + SLOT_MS - 1), *lag_ms));
+        let points = Vec::from_iter(points.filter(|(at_ms, _)| now_ms - at_ms <= self.span_ms));
+        let has_seconds = points.iter().any(|(_, lag_ms)| *lag_ms >= 1_000);
+        let (caption, unit_ms) = if has_seconds { ("Lag (s)", 1_000.0) } else { ("Lag (ms)", 1.0) };
+        let values = points.iter().map(|(at_ms, lag_ms)| (*at_ms, *lag_ms as f32 / unit_ms)).collect();
+        let texts = points.iter().map(|(at_ms, lag_ms)| (at_ms / SLOT_MS, vec![delay(*lag_ms)])).collect();
+        self.figure(caption, &[Line { colour: colour(0), width: 2, values }], &texts)
+    }
+
+    /// Names the line of each member, and that of their total.
+    pub(crate) fn legend(&self) -> Markup {
+        html! {
+            p.lines {
+                @for (index, member) in self.cluster.members.iter().enumerate() { span { (swatch(colour(index))) (member.name) } }
+                span { (swatch(GREY)) "total" }
+            }
+        }
+    }
+
+    /// `texts` has the values of each slot in words.
+    fn figure(&self, caption: &str, lines: &[Line], texts: &BTreeMap<u64, Vec<String>>) -> Markup {
+        let (svg, area) = self.draw(lines).unwrap_or_default();
         let latest = texts.values().rfind(|texts| !texts.is_empty()).map_or("none".into(), |texts| texts.join("; "));
         html! {
             figure {
                 figcaption { (caption) }
                 // The SVG contains only numbers, and no untrusted text.
-                div.plot role="img" aria-label={ "Latest: " (latest) } data-tips=(self.tips(&texts, &area)) { (PreEscaped(svg)) }
+                div.plot role="img" aria-label={ "Latest: " (latest) } data-tips=(self.tips(texts, &area)) { (PreEscaped(svg)) }
             }
         }
     }
@@ -165,10 +192,9 @@ impl Quantity {
     }
 }
 
-/// Shows the colour of the member at this index in the table.
-pub(crate) fn swatch(member: usize) -> Markup {
-    let RGBColor(red, green, blue) = colour(member);
-    html! { svg.swatch viewBox="0 0 2 2" aria-hidden="true" { circle cx="1" cy="1" r="1" fill=(format!("rgb({red},{green},{blue})")) {} } }
+/// Draws a piece of a line.
+fn swatch(RGBColor(red, green, blue): RGBColor) -> Markup {
+    html! { svg.swatch aria-hidden="true" { rect width="100%" height="100%" fill=(format!("rgb({red},{green},{blue})")) {} } }
 }
 
 fn minutes(ms: u64) -> f32 {
@@ -185,9 +211,16 @@ fn label(value: &f32) -> String {
 }
 
 fn colour(member: usize) -> RGBColor {
-    // Each can be seen on white and on black.
-    const COLOURS: [(u8, u8, u8); 7] =
-        [(47, 129, 220), (217, 130, 0), (22, 160, 115), (204, 90, 160), (140, 110, 225), (215, 80, 60), (130, 140, 60)];
+    // Each can be seen on white and on black. Green, amber and red are missing, because they would suggest a state.
+    const COLOURS: [(u8, u8, u8); 7] = [
+        (47, 111, 230),
+        (214, 84, 170),
+        (0, 168, 190),
+        (146, 100, 230),
+        (160, 116, 84),
+        (130, 140, 60),
+        (100, 160, 240),
+    ];
     let (red, green, blue) = COLOURS.get(member % COLOURS.len()).copied().unwrap_or_default();
     RGBColor(red, green, blue)
 }

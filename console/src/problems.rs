@@ -280,14 +280,14 @@ fn problem(name: &str, text: &str, advice: &str) -> Problem {
 }
 
 /// An election or a restart delays the archive by less.
-const ARCHIVE_AGE_MS_MAX: u64 = 15_000;
+pub(crate) const ARCHIVE_AGE_MS_MAX: u64 = 15_000;
 const STANDBY_LAG_MS_MAX: u64 = 60_000;
 /// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// A disk is stalled if a log write has waited this long.
 const LOG_WAIT_MS_MAX: u64 = 2_000;
 /// A source is lagging if its oldest transaction has waited longer.
-const SOURCE_DELAY_MS_MAX: u64 = 60_000;
+pub(crate) const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.
 pub(crate) const QUOTA: &str = "etcd.quota";
 

@@ -14,18 +14,19 @@ use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
 use triune_member::api::{self, Consistency, RequestError, Status};
-use triune_member::host::{Host, Metrics};
+use triune_member::host::{Host, Metrics, process};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};
 use triune_mq::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
-use crate::commits::CommitStats;
+use crate::commits::{CommitStats, committed_by_clients};
 use crate::groups::Groups;
-use crate::history::{History, Reading};
+use crate::history::{History, Meter, Reading};
 use crate::problems;
 use crate::report::{COMMIT, Event, LOG, Problem, Report, Role, SAMPLE_INTERVAL};
+use crate::sources::SourceHistory;
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -37,7 +38,12 @@ pub(crate) struct Recorder {
     commits: Arc<dyn CommitStats>,
     started_at: Instant,
     history: Mutex<History>,
+    client_commits: Mutex<Meter>,
     events: Mutex<VecDeque<Event>>,
+    /// The cluster's name at the last sample.
+    pub(crate) cluster_name: Mutex<String>,
+    /// `None` if this member has no sources.
+    source_history: Mutex<Option<SourceHistory>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
     source_reports: Mutex<Vec<source::Report>>,
 }
@@ -62,7 +68,10 @@ impl Recorder {
             commits,
             started_at: Instant::now(),
             history: Mutex::default(),
+            client_commits: Mutex::default(),
             events: Mutex::default(),
+            cluster_name: Mutex::default(),
+            source_history: Mutex::default(),
             source_reports: Mutex::default(),
         }
     }
@@ -78,6 +87,9 @@ impl Recorder {
             self.read_timers(started.elapsed());
 
             let (status, groups) = join(self.member_client.status(), self.placed_groups()).await;
+            if let Some((_, status)) = &status {
+                self.cluster_name.lock().clone_from(&status.cluster_name);
+            }
             let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
             let now = Observation::new(&self.member_client.topology().borrow(), problems);
             for text in now.changes_since(&facts) {
@@ -91,11 +103,14 @@ impl Recorder {
     ///
     /// This is a separate task, because an unresponsive database blocks it for seconds.
     pub(crate) async fn watch_sources(self: Arc<Self>, sources: Sources) {
+        *self.source_history.lock() = Some(SourceHistory::default());
         loop {
             tokio::time::sleep(SOURCES_INTERVAL).await;
-            if !self.is_leader() {
-                self.source_reports.lock().clear();
-            } else if let Ok(reports) = sources.reports().await {
+            let reports = if self.is_leader() { sources.reports().await } else { Ok(Vec::new()) };
+            if let Some(history) = self.source_history.lock().as_mut() {
+                history.add(self.now_ms(), self.started_at.elapsed(), reports.as_deref().unwrap_or_default());
+            }
+            if let Ok(reports) = reports {
                 self.keep_source_reports(reports);
             }
         }
@@ -117,11 +132,15 @@ impl Recorder {
             api::Role::Learner => Role::Learner,
         });
         let (cache_hits, cache_misses) = status.as_ref().map_or((0, 0), |status| self.cache.hits_and_misses(status));
+        let sources = self.source_history.lock().as_ref().map(|it| (it.latest.clone(), it.lags.clone()));
+        let has_sources = sources.is_some();
+        let (sources, source_lags) = sources.unwrap_or_default();
         Report {
             cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
             role,
             group_positions: hosted.iter().map(|group| (group.group, (group.commit, group.applied))).collect(),
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),
+            memory_bytes: process::resident_bytes(),
             disk_used_bytes: self
                 .disk
                 .disk_used_bytes()
@@ -134,6 +153,10 @@ impl Recorder {
             events: self.events.lock().clone(),
             series: self.history.lock().series(),
             commits: self.commits.counts(),
+            client_commits_per_s: self.client_commits.lock().rate(),
+            has_sources,
+            sources,
+            source_lags,
             cache_hits,
             cache_misses,
             cache: status.as_ref().map(|status| self.cache.survey(status)),
@@ -219,6 +242,7 @@ impl Recorder {
         for (name, timings) in self.requests.timings().into_iter().chain(others) {
             self.history.lock().add(name, Reading { at_ms, uptime, timings });
         }
+        self.client_commits.lock().add(uptime, committed_by_clients(&self.commits.counts()));
     }
 
     fn record_event(&self, text: String) {

@@ -9,6 +9,7 @@ use triune_cache::service::Survey;
 
 use crate::archive::Archive;
 use crate::commits::CommitCounts;
+use crate::sources::{Lags, Source};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -18,6 +19,8 @@ pub(crate) struct Report {
     /// For each group that the member hosts, the last index that is known to be committed, and the last one applied.
     pub(crate) group_positions: BTreeMap<u32, (u64, u64)>,
     pub(crate) groups_led: u64,
+    /// The resident memory of the process.
+    pub(crate) memory_bytes: Option<u64>,
     /// `None` until the member has measured its data directory.
     pub(crate) disk_used_bytes: Option<u64>,
     pub(crate) disk_free_bytes: u64,
@@ -27,6 +30,13 @@ pub(crate) struct Report {
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,
     pub(crate) commits: Vec<CommitCounts>,
+    /// The recent rate of committed cross-store transactions, without those of SQL sources.
+    pub(crate) client_commits_per_s: f64,
+    /// Whether the member has a `--source`.
+    pub(crate) has_sources: bool,
+    /// Empty unless the member leads group 0, or did so a few seconds ago.
+    pub(crate) sources: Vec<Source>,
+    pub(crate) source_lags: Lags,
     pub(crate) cache_hits: u64,
     pub(crate) cache_misses: u64,
     /// `None` if the member's replicas do not respond.

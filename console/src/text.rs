@@ -45,6 +45,11 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
+/// Like [`duration`], for a time that is usually below a second.
+pub(crate) fn delay(ms: u64) -> String {
+    if ms < 1_000 { format!("{ms} ms") } else { duration(ms) }
+}
+
 /// Formats Unix time in ms as a date. A producer may send any timestamp, so one that is out of range is shown as a
 /// number.
 pub fn utc(ms: impl Into<i128>) -> String {
@@ -83,6 +88,16 @@ pub(crate) fn excerpt(bytes: &[u8], bytes_max: usize) -> String {
         let _infallible = write!(text, "{}", chunk.invalid().escape_ascii());
     }
     if bytes.len() > end { format!("{text}… ({})", size(bytes.len() as u64)) } else { text }
+}
+
+/// Escapes the invisible characters of a message, such as those that reverse the direction of text. Backslashes stay,
+/// because a message may have escaped what it quotes.
+pub(crate) fn visible(message: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_graphic() || char.is_ascii_whitespace();
+    message
+        .chars()
+        .map(|char| if is_plain(char) { char.to_string() } else { char.escape_debug().to_string() })
+        .collect()
 }
 
 const PREVIEW_BYTES_MAX: usize = 1_024;

@@ -192,7 +192,7 @@ def check_queue(root):
     expect(root.page.locator("#records tbody tr")).to_have_count(100)
     root.screenshot("search")
     root.open("topic?name=orders&partition=3", "does not exist")
-    root.open("topic?name=orders&offset=9223372036854775807", "No committed records")
+    root.open("topic?name=orders&partition=0&offset=9223372036854775807", "No committed records")
     root.open(f"topic?name={MARKUP}", "does not exist", status=404)
 
 
@@ -207,7 +207,9 @@ def check_other_stores(root):
     root.open("cache?database=16&key=session", "out of range", status=503)
     root.open("cache?key=order:1", "hash", "in 9 h", "paid")
     root.screenshot("cache")
-    root.open("sources", "running", "shop has rejected transactions")
+    root.open("sources", "running", "shop has rejected transactions", "Reasons for rejections", "No table is tracked")
+    root.page.get_by_role("img").hover()
+    expect(root.page.locator("#tip")).to_contain_text(re.compile(r"UTC\s+[\d.]+ m?s"))
     root.screenshot("sources")
     for path, text in ("clients", "Requests/s"), ("slow", "Slow requests"), ("audit?find=anna", "UserGrantRole"):
         root.open(path, text)
@@ -236,6 +238,7 @@ def check_permissions(cluster, visit):
     anna.open("keys", "order/")
     anna.screenshot("few-permissions")
     watcher.open("", "Members")
+    watcher.open("sources", "Backlog", "require the root role")
     watcher.open("topic?name=orders", "may not read this topic", "Next offset")
     for path in "keys?prefix=order/", "cache?key=order:1":
         watcher.open(path, status=403)
@@ -266,13 +269,13 @@ def check_faults(cluster, visit, leader):
     expect(dark.page.locator("#members")).not_to_contain_text("unreachable")
 
     cluster.stop(f"m{leader}")
-    dark.sees(f"m{leader} is unreachable", re.compile(f"is led by m[{survivor}{other}]"))
+    dark.sees(f"m{leader} is unreachable", re.compile(f"The leader is m[{survivor}{other}]"))
     dark.screenshot("killed-leader")
     doomed.sees("This member is not responding")
     doomed.screenshot("stale")
 
     cluster.stop(f"m{other}")
-    dark.sees("has no leader, as seen from", "Writes fail until")
+    dark.sees("No leader", "No quorum", "Writes fail until")
     dark.screenshot("no-leader")
     dark.open("topic?name=orders", "order 299")
     dark.open("keys?prefix=large", "large0", "976 KiB", "Next")
@@ -329,7 +332,7 @@ def test_placement(cluster, visit):
     assert cluster.metric(0, "triune_moves_blocked")
     run(cluster.binary, "group", "throttle", "64MiB", endpoint)
     cluster.start(2)
-    tab.sees("No problems")
+    tab.sees("Healthy")
     cluster.until("m2 is ready", lambda: cluster.page(2, "/readyz"))
 
 

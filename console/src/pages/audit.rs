@@ -7,10 +7,11 @@ use triune_listener::requests::AuditKind;
 use triune_mq::AUDIT_TOPIC;
 use triune_mq::api::Inspector;
 
+use super::clients::explain_outcomes;
 use super::request::{Failure, Page, PageRequest, text_field};
 use crate::audit::{AuditEntry, AuditFilter};
 use crate::markup::Column::{Name, Text};
-use crate::markup::{Row, escaped_key, optional, table};
+use crate::markup::{Row, escaped_key, optional, short_name, table};
 use crate::text::{count, utc};
 
 pub(super) async fn audit(request: PageRequest) -> Response {
@@ -41,6 +42,7 @@ async fn content(request: &PageRequest, kind: Option<AuditKind>) -> Result<Marku
     let columns =
         [Name("Time (UTC)"), Name("User"), Name("Operation"), Text("Target"), Name("Outcome"), Name("Client")];
     Ok(html! {
+        (explain_outcomes(shown.iter().map(|entry| entry.outcome.as_str())))
         (table("audit", columns, shown.iter().map(row)))
         @if entries.is_empty() { p.dim { "No matching audit log entries." } }
         (pager)
@@ -52,13 +54,13 @@ async fn content(request: &PageRequest, kind: Option<AuditKind>) -> Result<Marku
 fn row(entry: &AuditEntry) -> Row<6> {
     let client = html! {
         (optional(entry.host.as_ref()))
-        @if let Some(name) = &entry.client_name { " " (escaped_key(name)) }
+        @if let Some(name) = &entry.client_name { " " (short_name(name)) }
     };
     // A target can be a sentence, which may break between its words.
     let words = entry.target.iter().flat_map(|target| target.split(' '));
     let cells = [
         utc(entry.time_ms).render(),
-        entry.user.as_deref().map_or_else(|| html! { span.dim { "anonymous" } }, escaped_key),
+        entry.user.as_deref().map_or_else(|| html! { span.dim { "anonymous" } }, short_name),
         html! { span.dim { (optional(entry.port.as_ref())) } " " (entry.operation) },
         html! { @for word in words { (escaped_key(word)) " " } },
         html! { (entry.outcome) @if entry.count > 1 { " × " (count(entry.count)) } },

@@ -5,7 +5,7 @@ use maud::{Markup, Render as _, html};
 
 use super::request::{Failure, Page, PageRequest, link};
 use crate::markup::Column::{Name, Number};
-use crate::markup::{escaped_key, optional, table};
+use crate::markup::{escaped_key, optional, short_name, table};
 use crate::requests::{HotClient, HotName, Rate};
 use crate::text::{decimal, size};
 
@@ -49,8 +49,8 @@ fn client_row(client: &HotClient, total_per_s: f64) -> [Markup; 8] {
     let share = client.rate.requests_per_s / total_per_s.max(f64::MIN_POSITIVE);
     let host = if client.host.contains(':') { format!("[{}]", client.host) } else { client.host.clone() };
     [
-        client.client_name.as_deref().map_or_else(|| html! { span.dim { "unnamed" } }, escaped_key),
-        optional(client.user.as_deref().map(escaped_key)),
+        client.client_name.as_deref().map_or_else(|| html! { span.dim { "unnamed" } }, short_name),
+        optional(client.user.as_deref().map(short_name)),
         html! { (host) span.dim { ":" (client.last_tcp_port) } },
         client.port.render(),
         client.members.join(", ").render(),
@@ -92,4 +92,19 @@ pub(super) fn missing_members(names: &[String]) -> Markup {
     }
 }
 
+/// Explains those of the `outcomes` that are not `ok`.
+pub(super) fn explain_outcomes<'a>(outcomes: impl Iterator<Item = &'a str>) -> Markup {
+    let outcomes = Vec::from_iter(outcomes);
+    html! {
+        @for (outcome, meaning) in OUTCOMES {
+            @if outcomes.contains(&outcome) { p.dim { span.bad { (outcome) } ": " (meaning) } }
+        }
+    }
+}
+
+const OUTCOMES: [(&str, &str); 3] = [
+    ("denied", "The login was missing or wrong, its token had expired, or the user lacked a permission."),
+    ("failed", "The client got an error other than a denial."),
+    ("unanswered", "The client cancelled the request, or the connection closed. A write may have taken effect."),
+];
 const ROWS_OF_A_PORT_MAX: usize = 10;

@@ -6,7 +6,7 @@ use maud::{Markup, Render as _, html};
 use super::request::{Failure, Page, PageRequest};
 use crate::groups::{Group, MemberLoad};
 use crate::markup::Column::{Name, Text};
-use crate::markup::{Row, table};
+use crate::markup::{Row, prose, table};
 
 pub(super) async fn groups(request: PageRequest) -> Response {
     request.respond(Page::live("placement", "Groups"), content(&request).await)
@@ -18,7 +18,7 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
     let groups = groups.map_err(|error| Failure::unavailable(format!("Cannot list the groups: {error}.")))?;
     let columns = Group::COLUMNS.map(|heading| if heading == "Move" { Text(heading) } else { Name(heading) });
     Ok(html! {
-        p.dim { (groups.summary().replace('`', "")) }
+        p.dim { (prose(&groups.summary())) }
         @if groups.data().next().is_some() {
             (table("shares", MemberLoad::COLUMNS.map(Name), groups.members.iter().map(|share| share.cells().map(|it| it.render()))))
             h2 { "Voters and moves" }

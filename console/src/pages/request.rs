@@ -15,6 +15,7 @@ use triune_listener::http::{self, Visitor};
 use triune_member::MemberClient;
 
 use super::Site;
+use crate::markup::{prose, short_name};
 use crate::text::count;
 
 /// The extractor of every page. It admits any user, and each page checks the permissions that it needs.
@@ -158,13 +159,16 @@ impl PageRequest {
     }
 
     fn frame(&self, Page { tab, title, is_live, script, fields }: Page, content: &Markup) -> Markup {
+        let cluster_name = self.site.status_poll.recorder.cluster_name.lock().clone();
+        let has_data_groups = self.member_client().topology().borrow().placement.has_data_groups();
+        let tabs = TABS.into_iter().filter(|(href, _)| has_data_groups || *href == tab || *href != "placement");
         html! {
             (DOCTYPE)
             html lang="en" {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (title) " · Triune" }
+                    title { (title) @if !cluster_name.is_empty() { " · " (cluster_name) } " · Triune" }
                     link rel="icon" href="data:,";
                     link rel="stylesheet" href="console.css";
                     @if is_live { script type="module" src="live.js" {} }
@@ -173,9 +177,10 @@ impl PageRequest {
                 body {
                     header {
                         strong { "Triune" }
-                        nav { @for (href, name) in TABS { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
+                        @if !cluster_name.is_empty() { span.cluster title=(cluster_name) { (cluster_name) } }
+                        nav { @for (href, name) in tabs { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
                         span.dim.user {
-                            @if let Some(account) = &self.visitor.account { (account.user.name) " at " }
+                            @if let Some(account) = &self.visitor.account { (short_name(&account.user.name)) " at " }
                             (self.site.status_poll.recorder.name)
                         }
                         @if is_live { label { input id="live" type="checkbox" checked; " Live" } }
@@ -216,7 +221,7 @@ impl Failure {
     }
 
     pub(super) fn markup(&self) -> Markup {
-        html! { div.problem { (self.1) } }
+        html! { div.problem { (prose(&self.1)) } }
     }
 }
 

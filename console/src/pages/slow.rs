@@ -3,10 +3,10 @@
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
-use super::clients::{missing_members, subject};
+use super::clients::{explain_outcomes, missing_members, subject};
 use super::request::{Failure, Page, PageRequest, text_field};
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Row, escaped_key, optional, table};
+use crate::markup::{Row, optional, short_name, table};
 use crate::requests::{SlowRequest, SlowRequests};
 use crate::text::{decimal, utc};
 
@@ -46,6 +46,7 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
         } @else {
             dl.legend { @for stage in &STAGES { div { dt { span class={ "dot " (stage.name) } {} (stage.name) } dd { (stage.advice) } } } }
         }
+        (explain_outcomes(shown.iter().map(|slow| slow.outcome.as_str())))
         (table("slow", columns, shown.iter().map(row)))
         (pager)
     })
@@ -65,9 +66,8 @@ fn row(request: &SlowRequest) -> Row<7> {
         @if is_bad { div { (request.outcome) } }
     };
     let client = html! {
-        @if let Some(user) = &request.user { (escaped_key(user)) " at " }
-        (request.client)
-        @if let Some(name) = &request.client_name { div { (escaped_key(name)) } }
+        @if let Some(user) = &request.user { div { (short_name(user)) } }
+        div.dim { (request.client) @if let Some(name) = &request.client_name { " " (short_name(name)) } }
     };
     let cells = [
         utc(request.began_ms).render(),

@@ -1,7 +1,9 @@
-//! The page of one topic: its size, rate and consumers, the records of one partition, its partitions and its settings.
+//! The page of one topic: its size, rate and consumers, its newest records or those of one partition, its partitions
+//! and its settings.
 //!
 //! Only the activity at its top is live, so that records do not move while they are being read.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use axum::http::StatusCode;
@@ -40,21 +42,31 @@ async fn content(request: &PageRequest, name: &str) -> Result<Markup, Failure> {
     };
     let sizes = sizes(request, name).await?;
     let activity = activity_of(request, name, &sizes).await?;
-    let partition = request.number::<u16>("partition").unwrap_or(0);
-    let stored = offsets.get(usize::from(partition)).cloned();
-    let records = records(request, &topic, partition.into(), stored).await.unwrap_or_else(|failure| failure.markup());
+    let partition = request.number::<u16>("partition");
+    let records = match partition {
+        Some(partition) => {
+            records(request, &topic, partition.into(), offsets.get(usize::from(partition)).cloned()).await
+        }
+        None => newest_records(request, &topic, &offsets).await,
+    };
+    let records = records.unwrap_or_else(|failure| failure.markup());
     Ok(html! {
         div data-live=(link("topic-activity", [("name", name.as_bytes())])) { (activity) }
         @if Inspector::may_read(&request.visitor, name) {
             h2 { "Search all partitions" }
             form action="search" { (search::fields(request)) button { "Search" } }
         }
-        h2 id="records-title" { "Committed records of partition " (partition) }
-        form action="#records-title" {
-            input type="hidden" name="name" value=(name);
-            label { span { "Partition" } input type="number" name="partition" min="0" max=(topic.partitions - 1) value=(partition); }
-            label { span { "From offset" } input type="number" name="offset" min="0" value=(request.text("offset")) placeholder="newest"; }
-            button { "Show" }
+        @if let Some(partition) = partition {
+            h2 id="records-title" { "Committed records of partition " (partition) }
+            form action="#records-title" {
+                input type="hidden" name="name" value=(name);
+                input type="hidden" name="partition" value=(partition);
+                label { span { "From offset" } input type="number" name="offset" min="0" value=(request.text("offset")) placeholder="newest"; }
+                button { "Show" }
+                a href=(link("topic", [("name", name.as_bytes())])) { "All partitions" }
+            }
+        } @else {
+            h2 { "Newest records" }
         }
         (records)
         h2 { "Partitions" }
@@ -99,6 +111,43 @@ fn consumers(report: &LagReport, topic: &str) -> Vec<[Markup; 3]> {
         Some([consumer_group_link(&group.id), group.members.render(), count(total_lag(partitions)).render()])
     });
     rows.collect()
+}
+
+/// Shows the committed records with the latest timestamps among the last page of each partition.
+async fn newest_records(
+    request: &PageRequest,
+    topic: &TopicDescription,
+    offsets: &[Range<i64>],
+) -> Result<Markup, Failure> {
+    let inspector = inspector(request)?;
+    if !Inspector::may_read(&request.visitor, &topic.name) {
+        return Err(InspectError::Denied.into());
+    }
+    let partitions = Vec::from_iter((0..).zip(offsets).filter(|(_, stored)| !stored.is_empty()));
+    let mut is_complete = partitions.len() <= PARTITIONS_READ_MAX;
+    let mut records = Vec::new();
+    // One partition at a time, because a record keeps its whole batch in memory.
+    for (partition, stored) in partitions.into_iter().take(PARTITIONS_READ_MAX) {
+        let page = inspector.records(&request.visitor, topic, partition, PageAt::EndOf(stored.clone())).await?;
+        is_complete &= page.offsets.end >= stored.end;
+        records.extend(page.records.into_iter().map(|record| (partition, record)));
+        records.sort_by_key(|(_, record)| Reverse((record.timestamp_ms, record.offset)));
+        records.truncate(NEWEST_RECORDS_MAX);
+    }
+
+    let is_empty = records.is_empty();
+    let name = topic.name.clone();
+    let table = blocking(move || records_table(&name, &records, Details::Collapsed)).await;
+    Ok(html! {
+        @if !is_complete {
+            p.dim {
+                "Newer records may be missing, because the topic has many partitions, large records or an open transaction. "
+                "Choose a partition below to see all of its records."
+            }
+        }
+        (table)
+        @if is_empty { p.dim { "No committed records here." } }
+    })
 }
 
 /// Shows some records of a partition, by default the newest. `stored` has its offsets, or `None` if it does not exist.
@@ -171,3 +220,7 @@ fn settings(topic: &TopicDescription) -> Markup {
         details { summary { "Defaults" } (list(&defaults)) }
     }
 }
+
+const NEWEST_RECORDS_MAX: usize = 20;
+/// Each partition costs a read of up to 1 MiB.
+const PARTITIONS_READ_MAX: usize = 32;

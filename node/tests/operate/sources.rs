@@ -15,7 +15,7 @@ const CLASSES: &str = "--cache-memory-databases=8-15";
 const WAIT: &str = "SOURCE.WAIT shop 60000";
 
 /// Returns a database with the outbox, and the flag that makes it the source `shop`.
-fn database() -> (Postgres, &'static str) {
+pub(crate) fn database() -> (Postgres, &'static str) {
     let postgres = Postgres::start();
     postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
     postgres.sql("CREATE ROLE reader LOGIN; SELECT triune.allow('reader', 'source')");

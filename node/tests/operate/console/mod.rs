@@ -1,6 +1,7 @@
 //! The console's pages without a browser, and `triune status`. `tests/operations/test_console.py` uses a browser.
 
 mod cache;
+mod figures;
 mod queue;
 mod requests;
 
@@ -28,7 +29,11 @@ fn page_of(cluster: &Cluster, user: &str, path: &str) -> String {
 
 /// Returns the response with its headers, while authentication is off.
 fn page(cluster: &Cluster, path: &str) -> String {
-    let mut stream = TcpStream::connect(&cluster.admin_addrs()[0]).unwrap();
+    page_at(cluster, 0, path)
+}
+
+fn page_at(cluster: &Cluster, member: usize, path: &str) -> String {
+    let mut stream = TcpStream::connect(&cluster.admin_addrs()[member]).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let page = std::io::read_to_string(stream).unwrap();
     assert!(!page.contains(MARKUP), "{page}");
@@ -141,8 +146,14 @@ fn pages_escape_stored_bytes_and_survive_any_parameter() {
         "{groups}"
     );
 
-    let with_names =
-        ["/topic?name=t&", "/topic-activity?name=t&", "/search?name=t&", "/cache?key=list&", "/cache?pattern=*&"];
+    let with_names = [
+        "/topic?name=t&",
+        "/topic?name=t&partition=0&",
+        "/topic-activity?name=t&",
+        "/search?name=t&",
+        "/cache?key=list&",
+        "/cache?pattern=*&",
+    ];
     let without = [
         "/",
         "/topics",

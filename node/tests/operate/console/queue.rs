@@ -134,6 +134,23 @@ fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments(
 }
 
 #[test]
+fn a_topic_opens_with_the_newest_records_of_all_partitions() {
+    let (cluster, mut kafka) = member_with_topic();
+    let numbered = |number: i64| RawRecord { timestamp_ms: number * 1_000, ..record(number.to_string()) };
+    for partition in 0..3 {
+        append(&mut kafka, partition, &Vec::from_iter((i64::from(partition)..90).step_by(3).map(numbered)));
+    }
+    let topic = page(&cluster, "/topic?name=t");
+    assert_eq!(column(&topic, "Value"), Vec::from_iter((70..90).rev().map(|number| number.to_string())));
+    assert!(!topic.contains("may be missing"), "{topic}");
+
+    for _ in 0..3 {
+        append(&mut kafka, 1, &[record(vec![b'x'; 900_000])]);
+    }
+    assert!(page(&cluster, "/topic?name=t").contains("may be missing"));
+}
+
+#[test]
 fn pages_and_counts_leave_out_the_gap_of_a_restore() {
     let (mut cluster, mut kafka) = member_with_topic();
     let numbered = |numbers: std::ops::Range<i32>| Vec::from_iter(numbers.map(|number| record(number.to_string())));
@@ -148,7 +165,9 @@ fn pages_and_counts_leave_out_the_gap_of_a_restore() {
     append(&mut Client::connect(&cluster.kafka_addrs()[0]), 0, &numbered(30..35));
 
     let texts = |numbers: std::ops::Range<i32>| Vec::from_iter(numbers.map(|number| number.to_string()));
-    let newest = page(&cluster, "/topic?name=t");
+    let merged = column(&page(&cluster, "/topic?name=t"), "Value");
+    assert_eq!(Vec::from_iter(merged.into_iter().rev()), texts(15..35));
+    let newest = page(&cluster, "/topic?name=t&partition=0");
     assert_eq!(column(&newest, "Retained offsets"), ["35", "0", "0"]);
     assert_eq!(column(&newest, "Value"), texts(15..35));
     let earlier = page(&cluster, &format!("/topic{}", link(&newest, "Earlier").unwrap()));

@@ -21,6 +21,11 @@ fn only_root_sees_clients_and_slow_requests_and_an_auditor_the_audit_log() {
     let slow = page_of(&cluster, "root", "/slow?filter=%3EKEY");
     assert_eq!(column(&slow, "Key or topic")[0], format!("{ESCAPED}key"));
     assert!(column(&slow, "Request").iter().all(|request| request == "redis set"), "{slow}");
+    redis.call("MULTI;KV.PUT row 1;MQ.PRODUCE events 1 new;EXEC");
+    let transaction = until("the transaction is listed", || {
+        column(&page_of(&cluster, "root", "/slow?filter=exec"), "Key or topic").pop()
+    });
+    assert_eq!(transaction, "row");
     until("the busy client comes first", || {
         redis.call(&["GET hot"; 500].join(";"));
         let clients = page_of(&cluster, "root", "/clients");

@@ -1,0 +1,97 @@
+//! The five figures with which the first page opens. Each describes the whole cluster, whichever member shows it.
+
+use maud::{Render as _, html};
+
+use crate::cluster::Cluster;
+use crate::history::METER_WINDOW;
+use crate::markup::{Figure, Tone};
+use crate::problems::{ARCHIVE_AGE_MS_MAX, SOURCE_DELAY_MS_MAX};
+use crate::report::Role;
+use crate::text::{count, decimal, delay};
+
+pub(crate) fn of_cluster(cluster: &Cluster) -> [Figure<'static>; 5] {
+    [health(cluster), fault_tolerance(cluster), commits(cluster), source_lag(cluster), recovery_point(cluster)]
+}
+
+/// Returns the tone of a source in this state, whose oldest transaction has waited for `lag_ms`.
+pub(crate) fn tone_of_source(state: &str, lag_ms: Option<u64>) -> Tone {
+    match (state, lag_ms) {
+        ("running", Some(..=SOURCE_DELAY_MS_MAX)) => Tone::Plain,
+        ("running", None) | ("starting", _) => Tone::Warning,
+        _ => Tone::Bad,
+    }
+}
+
+fn health(cluster: &Cluster) -> Figure<'static> {
+    let (value, tone) = match (&cluster.leader, cluster.problems.len()) {
+        (None, _) => ("No leader".into(), Tone::Bad),
+        (_, 0) => ("Healthy".into(), Tone::Good),
+        (_, problems) => (counted(problems, "problem"), Tone::Bad),
+    };
+    let running = cluster.members.iter().filter(|member| !matches!(member.role, Role::Unreachable | Role::Unstarted));
+    let note = html! {
+        "Members that respond: " (running.count()) " of " (cluster.members.len()) "."
+        @if let Some(leader) = &cluster.leader { " The leader is " (leader) "." }
+    };
+    Figure { label: "Health", value, tone, note: Some(note) }
+}
+
+fn fault_tolerance(cluster: &Cluster) -> Figure<'static> {
+    let (value, tone) = match &cluster.fault_tolerance {
+        None => ("Unknown".into(), Tone::Warning),
+        Some(it) if !it.stopped_groups.is_empty() => ("No quorum".into(), Tone::Bad),
+        Some(it) if it.members == 0 => ("None".into(), Tone::Warning),
+        Some(it) => (counted(it.members, "member"), Tone::Plain),
+    };
+    let note = cluster.fault_tolerance.as_ref().map(|it| it.summary().render());
+    Figure { label: "Fault tolerance", value, tone, note }
+}
+
+fn commits(cluster: &Cluster) -> Figure<'static> {
+    let from_sql: f64 = cluster.sources.iter().map(|source| source.applied_per_s).sum();
+    let note = html! {
+        "Cross-store transactions in the last " (METER_WINDOW.as_secs()) " seconds"
+        @if from_sql > 0.0 { ", with " (decimal(from_sql)) "/s from SQL" }
+        "."
+    };
+    let value = format!("{}/s", decimal(cluster.client_commits_per_s + from_sql));
+    Figure { label: "Commits", value, tone: Tone::Plain, note: Some(note) }
+}
+
+/// Shows the source that is worst off. An unknown lag may be the longest.
+fn source_lag(cluster: &Cluster) -> Figure<'static> {
+    let worst = cluster.sources.iter().max_by_key(|source| source.lag_ms.unwrap_or(u64::MAX));
+    let (value, note) = match worst {
+        None if cluster.has_sources => ("Unknown".into(), html! { "No leader has checked the sources yet." }),
+        None => ("No sources".into(), html! { "No SQL database is connected." }),
+        Some(source) => {
+            let note = html! {
+                a href="sources" { (source.name) } " is " (source.state) "."
+                @if let Some(backlog) = source.backlog { " Waiting transactions: " (count(backlog)) "." }
+            };
+            (source.lag_ms.map_or("Unknown".into(), delay), note)
+        }
+    };
+    let tones = cluster.sources.iter().map(|source| tone_of_source(&source.state, source.lag_ms));
+    Figure { label: "Source lag", value, tone: tones.max().unwrap_or(Tone::Absent), note: Some(note) }
+}
+
+fn recovery_point(cluster: &Cluster) -> Figure<'static> {
+    let (value, tone, note) = match &cluster.archive {
+        None => ("No archive".into(), Tone::Absent, "Continuous archiving is off.".into()),
+        Some(archive) if archive.is_current == Some(false) => {
+            ("Not current".into(), Tone::Bad, "A restore would not use this cluster's archive.".into())
+        }
+        Some(archive) if !archive.has_restore_point() => ("None yet".into(), Tone::Warning, archive.summary()),
+        Some(archive) => {
+            let tone = if archive.age_ms > ARCHIVE_AGE_MS_MAX { Tone::Bad } else { Tone::Plain };
+            let note = format!("The archive has all writes until then.{}", archive.details());
+            (format!("{} ago", delay(archive.age_ms)), tone, note)
+        }
+    };
+    Figure { label: "Recovery point", value, tone, note: Some(note.render()) }
+}
+
+fn counted(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

@@ -1,0 +1,173 @@
+//! The figures of the first page and of the page Sources, under a known load and as each member shows them.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::{ESCAPED, add_user, column, page, page_at, page_of, stat};
+use crate::harness::{Cluster, Server, until};
+use crate::records::{command, secured_member};
+use crate::redis::Redis;
+use crate::sources::database;
+
+const SERVER: Server = Server::Triune { disk: "real" };
+
+/// Waits until the first page of each running member has a value of this figure that is accepted.
+fn await_figure(cluster: &Cluster, label: &str, accepts: impl Fn(&str) -> bool) {
+    for member in cluster.running() {
+        let what = format!("m{member} shows the right {label}");
+        until(&what, || accepts(stat(&page_at(cluster, member, "/"), label)).then_some(()));
+    }
+}
+
+/// Returns the number before this unit.
+fn number(figure: &str, unit: &str) -> Option<f64> {
+    figure.strip_suffix(unit)?.parse().ok()
+}
+
+/// Waits until each member shows about this many commits per second. The load must have just begun.
+fn await_commit_rate(cluster: &Cluster, per_s: f64) {
+    // A rate that only passes the right value on its way up must not count. A source's window has up to 15 seconds.
+    let settled_at = Instant::now() + Duration::from_secs(16);
+    let is_close = |rate: f64| (rate / per_s - 1.0).abs() < 0.1;
+    await_figure(cluster, "Commits", |it| Instant::now() > settled_at && number(it, "/s").is_some_and(is_close));
+}
+
+#[test]
+fn health_and_fault_tolerance_follow_the_failures() {
+    let mut cluster = Cluster::start_with(SERVER, &["--zone=east"]);
+    await_figure(&cluster, "Health", |it| it == "Healthy");
+    await_figure(&cluster, "Fault tolerance", |it| it == "1 member");
+    command(&cluster, 0, "cluster-name shop").unwrap();
+    until("the header has the name", || page(&cluster, "/topics").find(">shop</span>"));
+    let first = page(&cluster, "/");
+    assert_eq!([stat(&first, "Source lag"), stat(&first, "Recovery point")], ["No sources", "No archive"]);
+    assert!(first.contains("It cannot tolerate the loss of zone east.") && !first.contains(">Groups</a>"), "{first}");
+    assert_eq!(column(&first, "Zone"), ["east"; 3]);
+    assert!(number(&column(&first, "Memory")[0], " MiB") > Some(1.0), "{first}");
+
+    cluster.kill(2);
+    await_figure(&cluster, "Fault tolerance", |it| it == "None");
+    await_figure(&cluster, "Health", |it| it == "1 problem");
+    cluster.kill(1);
+    await_figure(&cluster, "Fault tolerance", |it| it == "No quorum");
+    await_figure(&cluster, "Health", |it| it == "No leader");
+}
+
+#[test]
+fn commits_are_the_sum_of_the_members_without_failed_guards() {
+    let cluster = Cluster::start(SERVER);
+    let mut clients = [0, 1].map(|member| Redis::connect(&cluster.redis_addrs()[member]));
+    thread::scope(|scope| {
+        let check = scope.spawn(|| await_commit_rate(&cluster, 10.0));
+        let mut due = Instant::now();
+        while !check.is_finished() {
+            for redis in &mut clients {
+                redis.call("MULTI;KV.PUT row 1;SET a 1;EXEC;MULTI;KV.CHECK row MOD 1;KV.PUT row 2;SET a 2;EXEC");
+            }
+            // After a delay, the load catches up.
+            due += Duration::from_millis(200);
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+    });
+}
+
+#[test]
+fn the_recovery_point_ages_while_the_archive_is_unavailable() {
+    let mut cluster = Cluster::prepare(SERVER);
+    let [archive, mount] = ["archive", "mount"].map(|name| cluster.dir().join(name));
+    fs::create_dir(&archive).unwrap();
+    symlink(&archive, &mount).unwrap();
+    cluster.flag(format!("--archive={}", mount.display()).leak());
+    cluster.bootstrap();
+    let is_recent = |it: &str| it.ends_with(" ms ago") || number(it, " s ago").is_some_and(|seconds| seconds < 3.0);
+    await_figure(&cluster, "Recovery point", is_recent);
+
+    fs::remove_file(&mount).unwrap();
+    let lost_at = Instant::now();
+    assert_eq!(Redis::connect(&cluster.redis_addrs()[0]).call("SET a 1"), "+OK");
+    await_figure(&cluster, "Recovery point", |it| {
+        let outage = lost_at.elapsed().as_secs_f64();
+        number(it, " s ago").is_some_and(|seconds| seconds > 6.0 && (seconds - outage).abs() < 3.0)
+    });
+
+    symlink(&archive, &mount).unwrap();
+    await_figure(&cluster, "Recovery point", is_recent);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; .ci/long has it"]
+fn a_source_counts_its_transactions_and_lags_while_it_is_blocked() {
+    let (postgres, source) = database();
+    let cluster = Cluster::start_with(SERVER, &[source]);
+    await_figure(&cluster, "Source lag", |it| it == "0 ms");
+
+    // A hundred transactions per second are more than the source's batches.
+    let load = "SET synchronous_commit = off; DO $$ DECLARE began timestamptz := now(); BEGIN
+        FOR n IN 1..15000 LOOP
+            PERFORM triune.put('a', 'b'); UPDATE load SET sent = n WHERE is_running; EXIT WHEN NOT FOUND; COMMIT;
+            PERFORM pg_sleep_until(began + n * interval '10 ms');
+        END LOOP; ROLLBACK; END $$";
+    postgres.sql("CREATE TABLE load AS SELECT 0 AS sent, true AS is_running");
+    thread::scope(|scope| {
+        scope.spawn(|| postgres.sql(load));
+        await_commit_rate(&cluster, 100.0);
+        postgres.sql("UPDATE load SET is_running = false");
+    });
+    let sent = postgres.sql("SELECT sent FROM load");
+    let applied = || stat(&page_at(&cluster, 1, "/sources"), "Applied").replace(',', "");
+    until("all transactions are counted", || (applied() == sent).then_some(()));
+
+    postgres.sql(
+        "REVOKE EXECUTE ON FUNCTION triune.read FROM reader;
+        SELECT triune.put('a', 'c'); SELECT triune.put('a', 'd');
+        UPDATE triune.commits SET committed_at = committed_at - interval '3 hours'",
+    );
+    await_figure(&cluster, "Source lag", |it| it == "3 h");
+    for member in 0..3 {
+        let sources = page_at(&cluster, member, "/sources");
+        assert_eq!(["State", "Lag", "Backlog"].map(|label| stat(&sources, label)), ["waiting", "3 h", "2"]);
+        assert!(sources.contains("Lag (s)") && sources.contains(r#"aria-label="Latest: 3 h""#), "{sources}");
+    }
+
+    postgres.crash();
+    await_figure(&cluster, "Source lag", |it| it == "Unknown");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
+    let (postgres, source) = database();
+    let cluster = secured_member(&[source]);
+    add_user(&cluster, "monitor", &[]);
+    // The source's user may not write anything.
+    add_user(&cluster, "shop", &[]);
+    postgres.sql(
+        r#"CREATE TABLE "<b>" (id int PRIMARY KEY); SELECT triune.track('"<b>"', 'changes', '<b>{id}', 0);
+        CREATE TABLE later (id int PRIMARY KEY, gone int); SELECT triune.track('later', invalidate => '{gone}', database => 0);
+        ALTER TABLE later DROP gone;
+        SELECT triune.publish('secret', 'key', 'one'); SELECT triune.publish('secret', 'key', 'two')"#,
+    );
+    until("both are rejected", || (stat(&page_of(&cluster, "root", "/sources"), "Rejected") == "2").then_some(()));
+    postgres.sql(r"INSERT INTO triune.rejected (txn, n, reason, committed_at) VALUES (1, 1, E'<b>\u202e', now())");
+
+    let sources =
+        until("the details arrive", || Some(page_of(&cluster, "root", "/sources")).filter(|it| it.contains("<h3>")));
+    let reasons = column(&sources, "Reason");
+    assert_eq!(column(&sources, "Transactions"), ["1", "2"]);
+    assert_eq!(reasons[0], format!(r"{ESCAPED}\u{{202e}}"));
+    assert_eq!(
+        reasons[1],
+        postgres.sql("SELECT DISTINCT reason FROM triune.rejected WHERE txn <> 1").replace('"', "&quot;")
+    );
+    assert_eq!(column(&sources, "Table"), ["public.later".to_owned(), format!("public.&quot;{ESCAPED}&quot;")]);
+    assert_eq!(column(&sources, "Topic"), ["", "changes"]);
+    assert_eq!(column(&sources, "Invalidates"), ["{gone}".to_owned(), format!("{ESCAPED}{{id}}")]);
+    assert!(column(&sources, "State")[0].starts_with("failing: the column gone does not exist"), "{sources}");
+    assert!(sources.contains("<code>triune source retry shop</code>") && !sources.contains('`'), "{sources}");
+
+    let limited = page_of(&cluster, "monitor", "/sources");
+    assert_eq!(stat(&limited, "Rejected"), "3");
+    assert!(!limited.contains("<td") && !limited.contains(ESCAPED), "{limited}");
+}

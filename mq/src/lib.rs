@@ -72,7 +72,8 @@ pub use batch::{Batch, Sequence};
 pub use bucket::{Block, Bucket};
 #[cfg(feature = "server")]
 pub use client::{
-    Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, listen, listen_advertising,
+    Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, advertise_from_container, listen,
+    listen_advertising,
 };
 #[doc(hidden)]
 pub use error::TxnError;

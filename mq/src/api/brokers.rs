@@ -22,6 +22,7 @@ use super::errors::Rejection;
 use super::frames::Closed;
 use super::listing::ReplicaHosts;
 use super::permissions::{AclOperation, Permissions};
+use super::session::Session;
 use super::{KafkaApi, LEADER_WAIT_MAX, embedded};
 use crate::store::requests;
 use crate::wire::{
@@ -104,6 +105,16 @@ impl KafkaApi {
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })
+    }
+
+    /// Like [`Self::brokers`], with the addresses for the client of `session`.
+    pub(super) async fn brokers_for(&self, session: &Session<'_>) -> Option<Brokers> {
+        let mut brokers = self.brokers().await?;
+        if let Some(container) = self.container.get() {
+            let Brokers { all, dead, preferred, own_id, .. } = &mut brokers;
+            container.translate(session, *own_id, all.iter_mut().chain(dead).chain([preferred]));
+        }
+        Some(brokers)
     }
 
     /// Lists the members that were removed recently, each with the address of a live one.
@@ -199,8 +210,9 @@ impl KafkaApi {
         &self,
         permissions: &Permissions,
         request: FindCoordinatorRequest,
+        session: &Session<'_>,
     ) -> FindCoordinatorResponse {
-        let brokers = self.brokers().await;
+        let brokers = self.brokers_for(session).await;
         let broker = |key: &str| {
             match request.key_type {
                 CONSUMER_GROUP => permissions.consumer_group(AclOperation::Describe, key)?,

@@ -28,7 +28,7 @@ use triune_transport::NodeId;
 
 use super::configs::Omitted;
 use super::errors::without_storage_error;
-use super::frames::{Closed, Frames, frame_bytes_max};
+use super::frames::{Closed, Frames, HTTP_GET, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
 use super::permissions::Permissions;
 use super::pipeline_order::{PipelineChain, PipelineOrder};
@@ -117,7 +117,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Serves requests until the connection closes, and returns the reason.
     pub(super) async fn run(mut self) -> Closed {
-        let Err(reason) = self.serve().await;
+        let Err(mut reason) = self.serve().await;
+        if let (Closed::Oversized(HTTP_GET, _), Some(container)) = (&reason, self.kafka.container.get()) {
+            let served = self.frames.serve_http(|head| container.serve_http(&self.session, head)).await;
+            reason = served.err().unwrap_or(Closed::ByClient);
+        }
         // Release the records that the client has locked in share groups. The client has disconnected, which would
         // cancel its calls, so this runs with an empty `DisconnectSignal`.
         Box::pin(DisconnectSignal::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
@@ -588,7 +592,9 @@ async fn dispatch<'a>(
         Request::Metadata(request) => {
             out.response(header, &kafka.metadata(permissions, request, version, session).await?)
         }
-        Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(permissions, request).await),
+        Request::FindCoordinator(request) => {
+            out.response(header, &kafka.find_coordinator(permissions, request, session).await)
+        }
         Request::CreateTopics(request) => out.response(header, &kafka.create_topics(permissions, request).await),
         Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(permissions, request).await),
         Request::CreatePartitions(request) => {
@@ -685,7 +691,9 @@ async fn dispatch<'a>(
             out.response(header, &kafka.describe_quotas(permissions, request).await)
         }
         Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(permissions, request).await),
-        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(permissions, request).await?),
+        Request::DescribeCluster(request) => {
+            out.response(header, &kafka.describe_cluster(permissions, request, session).await?)
+        }
         Request::DescribeTopicPartitions(request) => {
             out.response(header, &kafka.describe_partitions(permissions, request).await?)
         }

@@ -12,6 +12,7 @@ use triune_transport::GroupId;
 
 use super::frames::Closed;
 use super::permissions::{AclOperation, Permissions};
+use super::session::Session;
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::TopicDescription;
 use crate::store::requests;
@@ -30,6 +31,7 @@ impl KafkaApi {
         &self,
         permissions: &Permissions,
         request: DescribeClusterRequest,
+        session: &Session<'_>,
     ) -> Result<DescribeClusterResponse, Closed> {
         let mut response = DescribeClusterResponse::default();
         // The default type is that of brokers. There are no separate controllers to describe.
@@ -38,7 +40,7 @@ impl KafkaApi {
             return Ok(DescribeClusterResponse { error_code, error_message, ..response });
         }
 
-        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let brokers = self.brokers_for(session).await.ok_or(Closed::NoCluster)?;
         let with_fenced = |is_fenced| {
             move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
                 broker_id: node_id,

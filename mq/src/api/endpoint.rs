@@ -12,6 +12,7 @@ use triune_member::Error;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId};
 
+use super::container::Container;
 use super::monitor::Monitor;
 use super::pipe::{Broken, Pipe, Pipes};
 use super::queue_metrics::{self, QueueMetrics};
@@ -86,6 +87,11 @@ impl Endpoint {
         host.serve(acceptor.serve(stop.clone(), move |stream, client| async move {
             kafka.serve(stream, client, stop).await;
         }));
+    }
+
+    /// Makes the brokers' addresses depend on the client, as `container.rs` describes.
+    pub(crate) fn advertise_from_container(&self) {
+        self.pipes.kafka.container.get_or_init(Container::default);
     }
 
     /// Runs a task on the member's runtime. It can be called from any thread, and after that runtime has ended.

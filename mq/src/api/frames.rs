@@ -26,6 +26,9 @@ use triune_transport::tcp::Unread;
 
 use crate::wire::{ApiKey, DecodeError, ErrorCode, Writer};
 
+/// The size that an HTTP `GET` request announces when it is read as a frame.
+pub(super) const HTTP_GET: usize = u32::from_be_bytes(*b"GET ") as usize;
+
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Closed {
@@ -208,6 +211,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         }
         timeout(wait_max, self.stream.flush()).await??;
         Ok(total)
+    }
+
+    /// Reads the buffered input as an HTTP request without a body, and sends the status that `serve` returns.
+    pub(super) async fn serve_http(&mut self, serve: impl FnOnce(&str) -> &'static str) -> Result<(), Closed> {
+        let exchange = async {
+            while !self.buffer.ends_with(b"\r\n\r\n") && self.buffer.len() < READ_AHEAD_BYTES {
+                self.read().await?;
+            }
+            let status = serve(&String::from_utf8_lossy(&self.buffer));
+            let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            self.stream.write_all(response.as_bytes()).await?;
+            Ok(self.stream.flush().await?)
+        };
+        timeout(STALL_MAX, exchange).await?
     }
 
     /// Sends TLS's `close_notify`. Without it, librdkafka reports a TLS error instead of a disconnect.

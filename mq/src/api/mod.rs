@@ -28,6 +28,7 @@ mod brokers;
 mod configs;
 mod connection;
 mod consumer_groups;
+mod container;
 mod describe;
 mod embedded;
 mod endpoint;
@@ -85,6 +86,7 @@ use triune_transport::GroupId;
 
 use self::admission::TopicSettings;
 use self::connection::Connection;
+use self::container::Container;
 pub(crate) use self::endpoint::{Endpoint, Link, RoutedRequest};
 pub use self::inspector::{Cursor, Findings, InspectError, Inspector, PageAt, RecordPage, Search};
 use self::metrics::KafkaMetrics;
@@ -108,6 +110,8 @@ struct KafkaApi {
     replica_progress: Arc<Progress>,
     /// The address of the port, once one is open.
     advertise: OnceLock<HostPort>,
+    /// Set if the brokers' addresses depend on the client.
+    container: OnceLock<Container>,
     settings: Settings,
     topic_settings: Arc<TopicSettings>,
     /// The data directory, for DescribeLogDirs. It is weak because the disk keeps the directory locked.
@@ -146,6 +150,7 @@ impl KafkaApi {
             progress,
             replica_progress,
             advertise: OnceLock::new(),
+            container: OnceLock::new(),
             settings,
             topic_settings,
             disk: None,

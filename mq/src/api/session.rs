@@ -34,6 +34,8 @@ pub(super) struct Session<'a> {
     pub(super) address: IpAddr,
     /// `address` with the TCP port.
     pub(super) remote: SocketAddr,
+    /// The address that the connection arrived at.
+    pub(super) local: SocketAddr,
     pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
     /// Whether the client has identified itself as librdkafka in ApiVersions.
@@ -81,6 +83,7 @@ impl<'a> Session<'a> {
         Self {
             address,
             remote: client.remote,
+            local: client.local,
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,

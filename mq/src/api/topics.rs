@@ -41,11 +41,12 @@ impl KafkaApi {
         permissions: &Permissions,
         request: MetadataRequest,
         version: i16,
-        &Session { is_librdkafka, merges_brokers, .. }: &Session<'_>,
+        session: &Session<'_>,
     ) -> Result<MetadataResponse, Closed> {
+        let Session { is_librdkafka, merges_brokers, .. } = *session;
         // `brokers` makes a linearizable read to probe the leader. If that succeeds, the local replica is up to date
         // for the reads below.
-        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let brokers = self.brokers_for(session).await.ok_or(Closed::NoCluster)?;
 
         // Brokers that are down or removed are normally omitted. But librdkafka looks for a new coordinator for a
         // transaction's offsets only while it still knows the old one, so they are listed for it. Requests without

@@ -90,6 +90,16 @@ pub async fn listen_advertising(
     Ok(())
 }
 
+/// Makes the Kafka port serve both the host of a container and other containers, as `triune dev` does. All members
+/// must run in this container.
+///
+/// Clients on the container's own networks are sent to the address that they reached, and all others to the advertised
+/// one. Those others can also replace the advertised port, without a login: it becomes the port in the `Host` header
+/// of an HTTP request `GET /advertise`. So use this only for development.
+pub fn advertise_from_container(client: &Client) {
+    client.context.endpoint.advertise_from_container();
+}
+
 /// The queue's client within a member's process. [`add`] returns it, and a clone is cheap.
 ///
 /// It works on any member, also for partitions that only other members store. Permissions, quotas, limits, the audit

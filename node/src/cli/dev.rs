@@ -1,5 +1,6 @@
 //! The options of `triune dev`, and the command that it suggests when a port is in use.
 
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::path::Path;
@@ -10,55 +11,116 @@ use triune_storage::bucket::BucketUrl;
 
 use super::dev_copy;
 use super::settings::DevSettings;
-use crate::config::{ConfigError, Dev, Layers, Resolved};
-use crate::run::dev::Fill;
+use crate::config::{ConfigError, Dev, Layers, Listener, Resolved};
+use crate::run::dev::Greeting;
+use crate::run::dev_command::EXIT_NOT_STARTED;
+use crate::run::dev_throwaway::Throwaway;
 use crate::run::{self, dev_dirs};
 use crate::shell::shell_quote;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// Delete the data of earlier `triune dev` runs first
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["free_ports", "command"])]
     fresh: bool,
-    /// Number of members, 1 to 5 [default: 3; with --from: 1]
+    /// Number of members, 1 to 5 [default: 3; 1 with a command, --free-ports, --from or --listen-host]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
     members: Option<u16>,
+    /// Run a throwaway cluster: use free ports and a temporary directory, and ignore TRIUNE_* variables
+    #[arg(long)]
+    free_ports: bool,
+    /// When ready, print the addresses as one line of JSON, with the variables of a command as keys
+    #[arg(long, conflicts_with = "command")]
+    json: bool,
     /// Enable TLS on all ports, with certificates generated in the tls directory under --data-dir
     #[arg(long)]
     tls: bool,
     /// Print the addresses and all other settings of each member; for logs, use --log-level info
     #[arg(long)]
     show_settings: bool,
+    /// Run this command against a throwaway cluster, and exit with its status. It gets the addresses in REDIS_URL,
+    /// KAFKA_BOOTSTRAP_SERVERS, ETCD_ENDPOINTS, ETCDCTL_ENDPOINTS, TRIUNE_ENDPOINTS and TRIUNE_CONSOLE_URL
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
     #[command(flatten)]
     copy: dev_copy::Options,
     #[command(flatten)]
     settings: DevSettings,
 }
 
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  triune dev                                    Three members on the default ports
+  triune dev -- pytest                          Run tests against a throwaway member
+  triune dev --free-ports --json                Start a throwaway member for another program
+  triune dev --listen-host 0.0.0.0 --insecure   In a container";
+
 pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
-    let Options { fresh, members, tls, show_settings, .. } = options;
-    let mut layers = options.settings.layers()?;
-    if let Some(from) = &options.copy.from {
+    let Options { fresh, members, tls, show_settings, free_ports, json, copy, settings, command } = options;
+    let is_throwaway = free_ports || !command.is_empty();
+    // The environment of a test may describe a real member, with its archive and its SQL sources.
+    let mut layers = if is_throwaway { settings.layers_without_environment()? } else { settings.layers()? };
+    // Kafka clients need the port of every member, and a container usually publishes one.
+    let is_single = is_throwaway || copy.from.is_some() || layers.find("node.listen_host").is_some();
+    let members = members.unwrap_or(if is_single { 1 } else { 3 });
+    let fail = |error: anyhow::Error| {
+        let code = run::start::fail(&error);
+        Ok(if command.is_empty() { code } else { EXIT_NOT_STARTED.into() })
+    };
+
+    let throwaway = match is_throwaway.then(|| Throwaway::create(members)).transpose() {
+        Ok(throwaway) => throwaway,
+        Err(error) => return fail(error),
+    };
+    if let Some(throwaway) = &throwaway {
+        adjust_for_throwaway(&mut layers, &throwaway.root)?;
+    }
+    if copy.from.is_some() {
         dev_copy::adjust(&mut layers);
-        let members = members.unwrap_or(1);
-        // Reading the backup can take long, so the settings and the ports are checked before.
-        let mut dev = Dev::resolve(&layers, members, tls)?;
-        if !check_ports(&dev, &layers, tls) {
-            return Ok(ExitCode::FAILURE);
-        }
-        let fill = match dev_copy::open(from, &options.copy, &dev) {
-            Ok(fill) => fill,
-            Err(error) => return Ok(run::start::fail(&error)),
-        };
-        dev.fresh = true;
-        for member in &mut dev.members {
-            member.is_read_only = true;
-        }
-        return Ok(start(dev, Some(fill), show_settings));
+    }
+    let mut dev = match &throwaway {
+        Some(throwaway) => Dev::resolve_on(&layers, members, tls, &throwaway.ports)?,
+        None => Dev::resolve(&layers, members, tls)?,
+    };
+    if !is_throwaway && !check_ports(&dev, &layers, tls) {
+        return Ok(ExitCode::FAILURE);
     }
 
-    let dev = Dev { fresh, ..Dev::resolve(&layers, members.unwrap_or(3), tls)? };
-    Ok(if check_ports(&dev, &layers, tls) { start(dev, None, show_settings) } else { ExitCode::FAILURE })
+    // Reading the backup can take long, so the settings and the ports were checked before.
+    let fill = match copy.from.as_ref().map(|from| dev_copy::open(from, &copy, &dev)).transpose() {
+        Ok(fill) => fill,
+        Err(error) => return fail(error),
+    };
+    dev.fresh = fresh || fill.is_some();
+    for member in &mut dev.members {
+        member.is_read_only = fill.is_some();
+        if show_settings {
+            print_settings(member);
+        }
+    }
+    Ok(match throwaway {
+        Some(throwaway) if !command.is_empty() => run::dev::run_command(&dev, fill, &command, throwaway),
+        _ if json => run::dev::run(&dev, fill, Greeting::Json),
+        _ => {
+            print_notes(&dev);
+            run::dev::run(&dev, fill, Greeting::Examples)
+        }
+    })
+}
+
+/// Moves the data to the temporary directory `root`, and rejects settings that choose a directory or an address.
+fn adjust_for_throwaway(layers: &mut Layers, root: &str) -> Result<(), ConfigError> {
+    let advertised = Listener::ALL.into_iter().filter_map(Listener::advertise_key).map(|key| key.path);
+    let chosen = ["node.data_dir", "node.port_offset", "node.listen_host", "node.advertise_host"];
+    if let Some((key, origin)) = layers.first_of(chosen.into_iter().chain(advertised)) {
+        return Err(ConfigError::NotInThrowaway { key, origin });
+    }
+    layers.set_flag("node.data_dir", root.to_owned());
+    // The default reserves gigabytes, and the disk of a CI runner is often fuller than that.
+    if layers.find("mq.disk_free_min").is_none() {
+        layers.set_flag("mq.disk_free_min", "64MiB".to_owned());
+    }
+    Ok(())
 }
 
 /// Returns whether all ports are free. If not, prints a command that would work.
@@ -70,12 +132,7 @@ fn check_ports(dev: &Dev, layers: &Layers, tls: bool) -> bool {
     false
 }
 
-fn start(dev: Dev, fill: Option<Fill>, show_settings: bool) -> ExitCode {
-    if show_settings {
-        for member in &dev.members {
-            print_settings(member);
-        }
-    }
+fn print_notes(dev: &Dev) {
     if let Some(first) = dev.members.first()
         && let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory))
     {
@@ -87,7 +144,6 @@ fn start(dev: Dev, fill: Option<Fill>, show_settings: bool) -> ExitCode {
     if cfg!(debug_assertions) {
         eprintln!("This is a debug build. For benchmarks, use `cargo run --release -- dev`.");
     }
-    run::dev::run(dev, fill)
 }
 
 fn print_settings(resolved: &Resolved) {

@@ -30,10 +30,10 @@ pub(super) struct Options {
     #[arg(long, value_name = "BACKUP")]
     pub(super) from: Option<PathBuf>,
     /// Recovery target time in an archive, in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
-    #[arg(long, value_name = "TIME", requires = "from")]
+    #[arg(long, value_name = "TIME", requires = "from", hide_short_help = true)]
     at: Option<WallTime>,
     /// File with the age private key of an encrypted backup or archive
-    #[arg(long, value_name = "FILE", requires = "from")]
+    #[arg(long, value_name = "FILE", requires = "from", hide_short_help = true)]
     identity: Option<PathBuf>,
 }
 

@@ -142,6 +142,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Run a local cluster in one process, for development and testing
+    #[command(after_help = dev::EXAMPLES)]
     Dev(dev::Options),
     /// Run one member of a cluster
     Start(StartSettings),

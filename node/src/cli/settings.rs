@@ -31,6 +31,11 @@ impl<const IS_START: bool> Settings<IS_START> {
         let file = self.file.or_else(|| std::env::var_os("TRIUNE_CONFIG").map(PathBuf::from));
         Layers::read(file, environment, self.flags)
     }
+
+    /// Merges the flags with the file of `--config` only.
+    pub(super) fn layers_without_environment(self) -> Result<Layers, ConfigError> {
+        Layers::read(self.file, std::iter::empty(), self.flags)
+    }
 }
 
 /// Explains a usage error that an obsolete flag has caused. As hidden arguments, such flags would appear in shell
@@ -134,8 +139,17 @@ const COMMON_IN_START: &[&str] = &[
 ];
 
 /// The settings that `dev -h` shows, besides the command's own options.
-const COMMON_IN_DEV: &[&str] =
-    &["data-dir", "listeners", "port-offset", "memory-budget", "log-level", "source", "root-password-file"];
+const COMMON_IN_DEV: &[&str] = &[
+    "data-dir",
+    "listeners",
+    "listen-host",
+    "insecure",
+    "port-offset",
+    "memory-budget",
+    "log-level",
+    "source",
+    "root-password-file",
+];
 
 #[cfg(test)]
 mod tests {

@@ -49,6 +49,15 @@ pub(crate) enum ConfigError {
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
     #[error("{key} ({origin}) applies only to `triune start`; `triune dev` configures its members itself")]
     NotInDev { key: &'static str, origin: Origin },
+    /// Leave it out, or run one member.
+    #[error("{key} ({origin}) is the address of one member; add --members 1")]
+    NeedsOneMember { key: &'static str, origin: Origin },
+    /// Leave it out, or run `dev` without a command and without `--free-ports`.
+    #[error(
+        "{key} ({origin}) cannot be used with a command or --free-ports, which use free ports on 127.0.0.1 and a \
+         directory in TMPDIR"
+    )]
+    NotInThrowaway { key: &'static str, origin: Origin },
     /// Protect the port, listen on loopback, or confirm that the network is trusted.
     #[error(
         "{} = {addr} is reachable from other machines and needs {missing}. Alternatively, listen on 127.0.0.1, or add \

@@ -63,6 +63,12 @@ impl Layers {
         self.values.get(path)
     }
 
+    /// Returns the first of these keys that was written, and where.
+    #[cfg(feature = "cli")]
+    pub(crate) fn first_of(&self, paths: impl IntoIterator<Item = &'static str>) -> Option<(&'static str, Origin)> {
+        paths.into_iter().find_map(|path| Some((path, self.find(path)?.origin.clone())))
+    }
+
     /// Changes the text of a key if it is set, and keeps its origin.
     pub(super) fn replace_text(&mut self, path: &str, text: &str) {
         if let Some(written) = self.values.get_mut(path) {

@@ -125,7 +125,7 @@ impl Listener {
     /// Returns the setting of the address that others connect to.
     ///
     /// The admin port has no such setting: commands combine the host of their endpoint with its port number.
-    pub(super) fn advertise_key(self) -> Option<Key> {
+    pub(crate) fn advertise_key(self) -> Option<Key> {
         let (path, flag, help) = match self {
             Self::Peer => ("peer.advertise", "peer-advertise", "Address to advertise to peers [default: --peer-addr]"),
             Self::Etcd => {
@@ -144,7 +144,9 @@ impl Listener {
             }
             Self::Admin => return None,
         };
-        Some(Key { help, ..local(path, flag, "").named("HOST:PORT").per_member() })
+        let key = Key { help, ..local(path, flag, "").named("HOST:PORT") };
+        // With one member, `triune dev` accepts those of the client ports, which a container may publish elsewhere.
+        Some(if self == Self::Peer { key.per_member() } else { key })
     }
 }
 

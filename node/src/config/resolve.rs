@@ -48,6 +48,8 @@ pub(crate) struct Resolved {
     pub(crate) is_read_only: bool,
     /// Whether the member runs within an application, which owns the process and its environment.
     pub(crate) is_embedded: bool,
+    /// Whether the member belongs to a `triune dev` that listens on all interfaces, as it does in a container.
+    pub(crate) is_dev_container: bool,
     /// The ports that `--listeners` can open.
     ports: BTreeMap<Listener, Port>,
     settings: Vec<Setting>,
@@ -81,8 +83,7 @@ impl Resolved {
     /// # Errors
     /// Reports the first invalid setting.
     pub(crate) fn start(layers: &Layers) -> Result<Self, ConfigError> {
-        let index = 0;
-        Self::of_member(Texts { layers, defaults: Vec::new() }, index, &Listener::ALL)
+        Self::of_member(Texts { layers, defaults: Vec::new() }, &Listener::ALL)
     }
 
     /// Like [`Self::start`], for a member within an application. Unless `node.listeners` is set, only the client ports
@@ -92,8 +93,7 @@ impl Resolved {
         if layers.find("node.listeners").is_none() {
             listeners.retain(|it| *it == Listener::Peer || layers.find(it.addr_key().path).is_some());
         }
-        let index = 0;
-        let resolved = Self::of_member(Texts { layers, defaults: Vec::new() }, index, &listeners)?;
+        let resolved = Self::of_member(Texts { layers, defaults: Vec::new() }, &listeners)?;
         Ok(Self { is_embedded: true, ..resolved })
     }
 
@@ -158,9 +158,9 @@ impl Resolved {
         self.missing_protection(Listener::Admin).is_some()
     }
 
-    /// Parses and checks the settings of one member. `index` counts the members of `triune dev` from 0 and selects their default ports.
-    fn of_member(mut texts: Texts<'_>, index: u16, listeners: &[Listener]) -> Result<Self, ConfigError> {
-        texts.compute_defaults(index)?;
+    /// Parses and checks the settings of one member.
+    fn of_member(mut texts: Texts<'_>, listeners: &[Listener]) -> Result<Self, ConfigError> {
+        texts.compute_defaults()?;
         texts.check_pairs()?;
         let ports = listeners.iter().map(|&it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?;
         let node = texts.section()?;
@@ -184,6 +184,7 @@ impl Resolved {
             limits,
             is_read_only: false,
             is_embedded: false,
+            is_dev_container: false,
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
@@ -254,22 +255,36 @@ impl Dev {
     /// names.
     pub(crate) const DIRS: [(&str, &str); 2] = [("mq.bucket", "bucket"), ("archive.url", "archive")];
 
-    /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.
-    /// With `tls`, they use throwaway certificates, which the caller must create.
+    /// Resolves `count` members. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest. With `tls`,
+    /// they use throwaway certificates, which the caller must create.
     ///
     /// # Errors
     /// Reports the first invalid setting.
     #[cfg(feature = "cli")]
     pub(crate) fn resolve(layers: &Layers, count: u16, tls: bool) -> Result<Self, ConfigError> {
-        if !(1..=Self::MEMBERS_MAX).contains(&count) {
-            return Err(InitialClusterProblem::Count(count.into()).into());
-        }
-        if let Some(key) = layers.keys().find(|key| key.is_per_member) {
-            let origin = layers.find(key.path).map_or(Origin::Default, |written| written.origin.clone());
-            return Err(ConfigError::NotInDev { key: key.path, origin });
-        }
+        Self::resolve_on(layers, count, tls, &BTreeMap::new())
+    }
+
+    /// Like [`Self::resolve`], but `ports` replaces the default port of a member's index and listener.
+    #[cfg(feature = "cli")]
+    pub(crate) fn resolve_on(
+        layers: &Layers,
+        count: u16,
+        tls: bool,
+        ports: &BTreeMap<(u16, Listener), u16>,
+    ) -> Result<Self, ConfigError> {
+        Self::check_keys(layers, count)?;
         let root = Self::root_in(layers);
-        let peer = |index| Ok(format!("m{}={}", index + 1, default_addr(layers, Listener::Peer, index)?));
+        let listen_host = Texts { layers, defaults: Vec::new() }.value(known("node.listen_host"), host)?;
+        let is_wildcard = parse_bind(&format!("{listen_host}:0")).is_ok_and(|addr| addr.ip().is_unspecified());
+        let addr = |index: u16, listener: Listener| {
+            let port =
+                ports.get(&(index, listener)).map_or_else(|| default_port(layers, listener, index), |it| Ok(*it));
+            // The peers are all in this process.
+            let host = if listener == Listener::Peer { LOOPBACK } else { listen_host.as_str() };
+            port.map(|port| format!("{host}:{port}"))
+        };
+        let peer = |index| Ok(format!("m{}={}", index + 1, addr(index, Listener::Peer)?));
         let cluster = (0..count).map(peer).collect::<Result<Vec<_>, ConfigError>>()?.join(",");
         let members = (0..count).map(|index| {
             let name = format!("m{}", index + 1);
@@ -292,11 +307,38 @@ impl Dev {
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
             defaults.extend(Self::DIRS.map(|(key, name)| (key, Self::dir_under(root, name).display().to_string())));
-            let mut member = Resolved::of_member(Texts { layers: &layers, defaults }, index, &Listener::ALL)?;
+            for listener in Listener::ALL {
+                defaults.push((listener.addr_key().path, addr(index, listener)?));
+            }
+            defaults.push(("peer.advertise", addr(index, Listener::Peer)?));
+            if is_wildcard {
+                // A container's ports are usually published there.
+                defaults.push(("node.advertise_host", LOOPBACK.to_owned()));
+            }
+            let member = Resolved::of_member(Texts { layers: &layers, defaults }, &Listener::ALL);
+            let mut member = member.map_err(with_flags_of_dev)?;
+            member.is_dev_container = is_wildcard;
             sources::shorten_connections(&mut member.sources);
             Ok::<_, ConfigError>(member)
         });
         Ok(Self { fresh: false, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
+    }
+
+    /// Rejects the settings that `dev` chooses for each of its `count` members.
+    #[cfg(feature = "cli")]
+    fn check_keys(layers: &Layers, count: u16) -> Result<(), ConfigError> {
+        if !(1..=Self::MEMBERS_MAX).contains(&count) {
+            return Err(InitialClusterProblem::Count(count.into()).into());
+        }
+        if let Some((key, origin)) = layers.first_of(layers.keys().filter(|key| key.is_per_member).map(|key| key.path))
+        {
+            return Err(ConfigError::NotInDev { key, origin });
+        }
+        let advertised = Listener::ALL.into_iter().filter_map(Listener::advertise_key).map(|key| key.path);
+        match layers.first_of(advertised) {
+            Some((key, origin)) if count > 1 => Err(ConfigError::NeedsOneMember { key, origin }),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the [`Self::root`] that these layers select.
@@ -319,11 +361,11 @@ struct Texts<'a> {
 
 impl Texts<'_> {
     /// Fills `defaults`. The order matters: later ones are built from the texts of earlier ones.
-    fn compute_defaults(&mut self, index: u16) -> Result<(), ConfigError> {
+    fn compute_defaults(&mut self) -> Result<(), ConfigError> {
         let advertised = self.value(known("node.advertise_host"), advertised_host)?;
         for listener in Listener::ALL {
             let addr = listener.addr_key().path;
-            self.defaults.push((addr, default_addr(self.layers, listener, index)?));
+            self.defaults.push((addr, default_addr(self.layers, listener)?));
             let addr = self.text(addr);
             let advertise = match (&advertised, addr.rsplit_once(':')) {
                 (Some(host), Some((_, port))) => format!("{host}:{port}"),
@@ -458,12 +500,30 @@ impl Texts<'_> {
     }
 }
 
-fn default_addr(layers: &Layers, listener: Listener, index: u16) -> Result<String, ConfigError> {
+/// Replaces advice to use `--tls-cert`, which `triune dev` does not have.
+#[cfg(feature = "cli")]
+fn with_flags_of_dev(mut error: ConfigError) -> ConfigError {
+    if let ConfigError::Exposed { missing, .. } = &mut error {
+        *missing = "both TLS (--tls) and authentication (--root-password-file)";
+    }
+    error
+}
+
+#[cfg(feature = "cli")]
+const LOOPBACK: &str = "127.0.0.1";
+
+fn default_addr(layers: &Layers, listener: Listener) -> Result<String, ConfigError> {
+    let port = default_port(layers, listener, 0)?;
+    let texts = Texts { layers, defaults: Vec::new() };
+    Ok(format!("{}:{port}", texts.value(known("node.listen_host"), host)?))
+}
+
+/// `index` counts the members of `triune dev` from 0.
+fn default_port(layers: &Layers, listener: Listener, index: u16) -> Result<u16, ConfigError> {
     let texts = Texts { layers, defaults: Vec::new() };
     let offset: u16 = texts.value(known("node.port_offset"), number)?;
     let port = u32::from(listener.default_port() + listener.dev_step() * index) + u32::from(offset);
-    let port = u16::try_from(port).map_err(|_| ConfigError::PortTooHigh { listener, port })?;
-    Ok(format!("{}:{port}", texts.value(known("node.listen_host"), host)?))
+    u16::try_from(port).map_err(|_| ConfigError::PortTooHigh { listener, port })
 }
 
 fn known(path: &str) -> &'static Key {

@@ -32,10 +32,10 @@ settings! {
         listeners: Vec<Api> = Api::parse_list, shared("node.listeners", "listeners", "").named("LISTENERS");
         /// Host name or IP address to listen on. Applies to each listener without an address of its own; 0.0.0.0 or ::
         /// binds all interfaces
-        listen_host: String = host, local("node.listen_host", "listen-host", "127.0.0.1").named("HOST").per_member();
+        listen_host: String = host, local("node.listen_host", "listen-host", "127.0.0.1").named("HOST");
         /// Host name or IP address to advertise to clients and peers [default: the listen address]
         advertise_host: Option<String> = advertised_host,
-            local("node.advertise_host", "advertise-host", "").named("HOST").per_member();
+            local("node.advertise_host", "advertise-host", "").named("HOST");
         /// Offset added to every default port number
         port_offset: u16 = number, local("node.port_offset", "port-offset", "0").named("N");
         /// Members of a new cluster, with their peer addresses. If one of them already belongs to a cluster, this

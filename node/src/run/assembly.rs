@@ -167,6 +167,9 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_mq::Client> {
     let queue = triune_mq::add(host, listeners, &config.mq)?;
     if let Some(port) = config.port(Listener::Kafka) {
+        if config.is_dev_container {
+            triune_mq::advertise_from_container(&queue);
+        }
         triune_mq::listen_advertising(host, listeners, &queue, port.addr, &port.advertise).await?;
     }
     Ok(queue)

@@ -4,24 +4,27 @@
 //! dropped without another write and restarted from its disk, while the others keep serving.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::future::pending;
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use triune_member::host::End;
 use triune_transport::ClusterId;
 
 use super::assembly::Plan;
+use super::dev_throwaway::Throwaway;
 use super::node::Node;
 use super::open_files::OpenFiles;
 use super::start::{fail, ignore_hangups, on_signals, runtime};
-use super::{dev_dirs, dev_examples, logs};
+use super::{dev_command, dev_dirs, dev_examples, dev_variables, logs};
 use crate::config::{Dev, DevCertificates, Resolved};
 use crate::stderr;
 
@@ -48,23 +51,79 @@ enum Report {
 /// Restores data into the empty directory of one member. It is called once for each member.
 pub(crate) type Fill = Box<dyn FnMut(&Path) -> anyhow::Result<()>>;
 
-/// Runs the cluster until all members have stopped, and returns the exit code. With `fill`, `dev` must be fresh.
-pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
+/// Gets the members that serve, of which there is at least one.
+type OnReady<'a> = &'a mut dyn FnMut(&[&Resolved]);
+
+/// What `triune dev` prints once the cluster is ready.
+#[derive(Clone, Copy)]
+pub(crate) enum Greeting {
+    /// Commands to try.
+    Examples,
+    /// One line with the variables that a command would get.
+    Json,
+}
+
+/// Runs the cluster until a signal stops it, and returns the exit code. With `fill`, `dev` must be fresh.
+pub(crate) fn run(dev: &Dev, fill: Option<Fill>, greeting: Greeting) -> ExitCode {
+    let stop_all = watch::Sender::new(false);
+    let _signals = match stop_on_signals(stop_all.clone()) {
+        Ok(runtime) => runtime,
+        Err(error) => return fail(&error.into()),
+    };
+    serve(dev, fill, &stop_all, &mut |members| match (greeting, members.first()) {
+        (Greeting::Examples, Some(first)) => dev_examples::print(dev, first),
+        (Greeting::Examples, None) => {}
+        (Greeting::Json, _) => {
+            let line = serde_json::json!(dev_variables::of(dev, members));
+            // The members keep serving if stdout is closed.
+            let _unread = writeln!(io::stdout(), "{line}");
+        }
+    })
+}
+
+/// Runs the cluster for as long as a command runs, and returns the exit code of the command.
+///
+/// Until the command starts, a signal simply ends this process, and `throwaway` cleans up as after `kill -9`.
+pub(crate) fn run_command(dev: &Dev, fill: Option<Fill>, argv: &[OsString], mut throwaway: Throwaway) -> ExitCode {
+    let (program, args) = argv.split_first().expect("the caller has a command");
+    let mut command = dev_command::prepare(program, args);
+    for name in dev_variables::stale(dev) {
+        command.env_remove(name);
+    }
+    let stop_all = watch::Sender::new(false);
+    let mut result = None;
+    let _reported = serve(dev, fill, &stop_all, &mut |members| {
+        command.envs(dev_variables::of(dev, members));
+        result = Some(dev_command::run(&mut command, &mut throwaway));
+        stop_all.send_replace(true);
+    });
+    drop(throwaway);
+    result.map_or(dev_command::EXIT_NOT_STARTED.into(), |result| dev_command::exit_code(&command, result))
+}
+
+/// Sets `stop_all` on a signal or when the terminal closes, for as long as the returned runtime exists.
+fn stop_on_signals(stop_all: watch::Sender<bool>) -> io::Result<Runtime> {
+    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build()?;
+    let mut signalled = runtime.block_on(async { ignore_hangups().and_then(|()| on_signals()) })?;
+    runtime.spawn(async move {
+        tokio::select! {
+            _ = signalled.wait_for(|stop| *stop) => {}
+            () = terminal_closed() => {}
+        }
+        stop_all.send_replace(true);
+    });
+    Ok(runtime)
+}
+
+/// Runs the cluster until all members have stopped. They stop on `stop_all`, which is also set if one cannot start.
+fn serve(dev: &Dev, fill: Option<Fill>, stop_all: &watch::Sender<bool>, on_ready: OnReady<'_>) -> ExitCode {
     let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
     if let Err(error) = logs::init(first) {
         return fail(&error);
     }
-    let signals =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
-    let signals = match signals {
-        Ok(signals) => signals,
-        Err(error) => return fail(&error.into()),
-    };
-    let mut signalled = match signals.block_on(async { ignore_hangups().and_then(|()| on_signals()) }) {
-        Ok(signalled) => signalled,
-        Err(error) => return fail(&error.into()),
-    };
-    match signals.block_on(dev_dirs::prepare(&dev, &signalled)) {
+    let stop = stop_all.subscribe();
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(End::rejected);
+    match runtime.and_then(|runtime| runtime.block_on(dev_dirs::prepare(dev, &stop))) {
         Ok(()) => {}
         Err(End::Stopped) => return ExitCode::SUCCESS,
         Err(end) => return fail(&anyhow::anyhow!("{end}")),
@@ -81,17 +140,6 @@ pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
     {
         return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
     }
-
-    // All members stop on a signal or with the terminal, and also if one of them cannot start.
-    let (stop_all, stop) = watch::channel(false);
-    let stop_on_signal = stop_all.clone();
-    signals.spawn(async move {
-        tokio::select! {
-            _ = signalled.wait_for(|stop| *stop) => {}
-            () = terminal_closed() => {}
-        }
-        stop_on_signal.send_replace(true);
-    });
 
     let (reporter, reports) = mpsc::channel();
     let files = OpenFiles::raise(dev.members.len());
@@ -111,7 +159,7 @@ pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
     }
     // The reports end when the last thread has dropped its sender.
     drop(reporter);
-    let code = monitor(&dev, &reports, &stop_all);
+    let code = monitor(dev, &reports, stop_all, on_ready);
     for thread in threads {
         let _panicked = thread.join();
     }
@@ -136,7 +184,12 @@ async fn terminal_closed() {
 }
 
 /// Handles the members' reports until all have stopped.
-fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender<bool>) -> ExitCode {
+fn monitor(
+    dev: &Dev,
+    reports: &mpsc::Receiver<Report>,
+    stop_all: &watch::Sender<bool>,
+    on_ready: OnReady<'_>,
+) -> ExitCode {
     let mut starting = BTreeSet::from_iter(0..dev.members.len());
     let mut ready = BTreeMap::new();
     let mut code = ExitCode::SUCCESS;
@@ -159,11 +212,11 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
                 continue;
             }
         };
-        // A restarted member reports again, but the commands are printed only once.
+        // A restarted member reports again, but `on_ready` is called only once.
         let was_starting = starting.remove(&at);
         if was_starting
             && starting.is_empty()
-            && let Err(error) = announce(dev, &ready)
+            && let Err(error) = announce(dev, &ready, on_ready)
         {
             abort(error);
         }
@@ -171,18 +224,18 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
     code
 }
 
-/// Prints the commands to try, if the members that are ready form one cluster.
-fn announce(dev: &Dev, ready: &BTreeMap<usize, ClusterId>) -> anyhow::Result<()> {
+/// Calls `on_ready`, if the members that are ready form one cluster.
+fn announce(dev: &Dev, ready: &BTreeMap<usize, ClusterId>, on_ready: OnReady<'_>) -> anyhow::Result<()> {
     const ADVICE: &str = "Choose another --data-dir, or delete the data with --fresh";
     let ready = Vec::from_iter(ready.iter().filter_map(|(at, cluster)| Some((dev.members.get(*at)?, cluster))));
-    let Some((first, cluster)) = ready.first() else {
+    let Some((_, cluster)) = ready.first() else {
         bail!("all members in {} were removed from their cluster. {ADVICE}", dev.root);
     };
     if ready.iter().any(|(_, other)| other != cluster) {
         let each = Vec::from_iter(ready.iter().map(|(member, cluster)| format!("{} of {cluster}", member.node.name)));
         bail!("the data directories belong to different clusters: {}. {ADVICE}", each.join(", "));
     }
-    dev_examples::print(dev, first);
+    on_ready(&Vec::from_iter(ready.iter().map(|(member, _)| *member)));
     Ok(())
 }
 
@@ -275,7 +328,7 @@ fn run_once(
 
 /// Sleeps for `pause`. Returns `true` if the stop signal ends the sleep.
 fn wait(stop: &watch::Receiver<bool>, pause: Duration) -> bool {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return true };
+    let Ok(runtime) = Builder::new_current_thread().enable_time().build() else { return true };
     let mut stop = stop.clone();
     runtime.block_on(async { tokio::time::timeout(pause, stop.wait_for(|stop| *stop)).await.is_ok() })
 }

@@ -5,9 +5,15 @@
 pub(crate) mod assembly;
 #[cfg(feature = "cli")]
 pub(crate) mod dev;
+#[cfg(feature = "cli")]
+pub(crate) mod dev_command;
 pub(crate) mod dev_dirs;
 #[cfg(feature = "cli")]
 mod dev_examples;
+#[cfg(feature = "cli")]
+pub(crate) mod dev_throwaway;
+#[cfg(feature = "cli")]
+mod dev_variables;
 #[cfg(feature = "cli")]
 mod logs;
 pub(crate) mod node;

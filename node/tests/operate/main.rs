@@ -21,6 +21,7 @@ mod command_line;
 mod connections;
 mod console;
 mod degraded;
+mod dev;
 mod disasters;
 mod disks;
 mod election_logs;

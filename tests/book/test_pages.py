@@ -6,8 +6,8 @@ are free and no process outlives it.
 - Every command of a `sh` block must succeed.
 - In a `console` block, each `$ command` must also print exactly the lines below it.
 - A `python` block that begins with `# NAME.py` is saved under that name.
-- `triune dev` without `&` runs as if in another terminal. The commands that the page shows as its output must be
-  among those that it prints, and are run too.
+- `triune dev` without `&` or a command runs as if in another terminal. The commands that the page shows as its output
+  must be among those that it prints, and are run too.
 """
 
 import os
@@ -37,6 +37,7 @@ cargo() {
     build*) mkdir -p target/debug && ln -s "$(command -v triune)" target/debug ;;
     "run -- dev") another_terminal triune dev ;;
     "test --workspace") ;; # The gate has a step for this.
+    "install --locked --path node") ;;
     *) false ;;
     esac
 }
@@ -46,6 +47,12 @@ another_terminal() {
     dev=$!
     until grep -q MULTI dev.out 2>/dev/null; do kill -0 $dev; sleep 0.1; done
 }
+"""
+
+# Stands in for an application's tests. Its member must not have the order that the README stores in another cluster.
+PYTEST = """
+printf '%s\\n' '#!/bin/sh' 'redis-cli -u "$REDIS_URL" exists order:42' >bin/pytest
+chmod +x bin/pytest
 """
 
 # Makes the clients log in as the user that Security adds.
@@ -81,7 +88,7 @@ def sessions():
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
     return {
-        "readme": (page("README.md"), r"order/42\npaid\npaid\npaid\n"),
+        "readme": (PYTEST + page("README.md"), r"order/42\npaid\npaid\npaid\n0\n$"),
         "order": (page("examples/order/README.md", end="## On etcd"), r"the three stores agree\n"),
         "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
         "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
@@ -110,7 +117,7 @@ def page(path, start="", end=None, languages="sh|console|python"):
     script = ""
     for language, block in re.findall(rf"^```({languages})\n(.*?)^```$", text, re.M | re.S):
         if language == "sh":
-            script += re.sub(r"^triune dev\b[^&\n]*$", r"another_terminal \g<0>", block, flags=re.M)
+            script += re.sub(r"^triune dev\b(?!.* -- )[^&\n]*$", r"another_terminal \g<0>", block, flags=re.M)
         elif language == "console":
             script += "".join(map(exchange, re.split(r"^\$ ", block, flags=re.M)[1:]))
         elif language == "sql":

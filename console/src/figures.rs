@@ -7,7 +7,7 @@ use crate::history::METER_WINDOW;
 use crate::markup::{Figure, Tone};
 use crate::problems::{ARCHIVE_AGE_MS_MAX, SOURCE_DELAY_MS_MAX};
 use crate::report::Role;
-use crate::text::{count, decimal, delay};
+use crate::text::{count, decimal, delay, duration};
 
 pub(crate) fn of_cluster(cluster: &Cluster) -> [Figure<'static>; 5] {
     [health(cluster), fault_tolerance(cluster), commits(cluster), source_lag(cluster), recovery_point(cluster)]
@@ -30,7 +30,7 @@ fn health(cluster: &Cluster) -> Figure<'static> {
     };
     let running = cluster.members.iter().filter(|member| !matches!(member.role, Role::Unreachable | Role::Unstarted));
     let note = html! {
-        "Members that respond: " (running.count()) " of " (cluster.members.len()) "."
+        (running.count()) " of " (counted(cluster.members.len(), "member")) " running."
         @if let Some(leader) = &cluster.leader { " The leader is " (leader) "." }
     };
     Figure { label: "Health", value, tone, note: Some(note) }
@@ -66,8 +66,9 @@ fn source_lag(cluster: &Cluster) -> Figure<'static> {
         None => ("No sources".into(), html! { "No SQL database is connected." }),
         Some(source) => {
             let note = html! {
-                a href="sources" { (source.name) } " is " (source.state) "."
-                @if let Some(backlog) = source.backlog { " Waiting transactions: " (count(backlog)) "." }
+                a href="sources" { (source.name) } " is " (source.state)
+                @if let Some(backlog) = source.backlog { ", with a backlog of " (count(backlog)) }
+                "."
             };
             (source.lag_ms.map_or("Unknown".into(), delay), note)
         }
@@ -86,7 +87,7 @@ fn recovery_point(cluster: &Cluster) -> Figure<'static> {
         Some(archive) => {
             let tone = if archive.age_ms > ARCHIVE_AGE_MS_MAX { Tone::Bad } else { Tone::Plain };
             let note = format!("The archive has all writes until then.{}", archive.details());
-            (format!("{} ago", delay(archive.age_ms)), tone, note)
+            (format!("{} ago", duration(archive.age_ms)), tone, note)
         }
     };
     Figure { label: "Recovery point", value, tone, note: Some(note.render()) }

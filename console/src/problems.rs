@@ -199,7 +199,8 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     }
     if backlog.rejected > 0 {
         let advice = format!(
-            "Read triune.rejected in that database, correct the cause, then run `triune source retry {source}`."
+            "The reasons are on the console's page Sources, and in triune.rejected. Correct the cause, then run \
+             `triune source retry {source}`."
         );
         add("has rejected transactions", &format!("{advice} Rejected: {}.", count(backlog.rejected)));
     }

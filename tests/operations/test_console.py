@@ -208,7 +208,7 @@ def check_other_stores(root):
     root.open("cache?key=order:1", "hash", "in 9 h", "paid")
     root.screenshot("cache")
     root.open("sources", "running", "shop has rejected transactions", "Reasons for rejections", "No table is tracked")
-    root.page.get_by_role("img").hover()
+    root.page.locator(".plot").hover()
     expect(root.page.locator("#tip")).to_contain_text(re.compile(r"UTC\s+[\d.]+ m?s"))
     root.screenshot("sources")
     for path, text in ("clients", "Requests/s"), ("slow", "Slow requests"), ("audit?find=anna", "UserGrantRole"):
@@ -305,6 +305,27 @@ def test_pages(cluster, postgres, visit):
     root.page.close()
     check_permissions(cluster, visit)
     check_faults(cluster, visit, leader)
+
+
+def test_long_names_fit(cluster, visit):
+    user = "user-3f2b9c1e-7a44-4d0b-9e55-0c6f1d2a8b77"
+    cluster.flags.append("--slow-request-threshold=0")
+    cluster.start_all()
+    for name in "root", user:
+        etcdctl(cluster, "user", "add", f"{name}:secret")
+        etcdctl(cluster, "user", "grant-role", name, "root")
+    etcdctl(cluster, "auth", "enable")
+    commands = f"auth {user} secret\nclient setname client-of-{user}\nset key-of-{user} 1\nflushdb\n"
+    run("redis-cli", "-p", str(cluster.ports[0]["redis"]), input=commands)
+
+    tab = visit(0, user)
+    overflowing = """[document.documentElement, ...document.querySelectorAll('.table, .figures dd')]
+        .filter((it) => it.scrollWidth > it.clientWidth).map((it) => it.innerText)"""
+    for width in 1280, 390:
+        tab.page.set_viewport_size({"width": width, "height": 720})
+        for path, text in ("", "Recovery point"), ("slow", f"key-of-{user}"), ("audit", f"client-of-{user}"):
+            tab.open(path, text)
+            assert tab.page.evaluate(overflowing) == [], f"/{path} at {width} px"
 
 
 def test_placement(cluster, visit):

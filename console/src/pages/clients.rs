@@ -51,7 +51,8 @@ fn client_row(client: &HotClient, total_per_s: f64) -> [Markup; 8] {
     [
         client.client_name.as_deref().map_or_else(|| html! { span.dim { "unnamed" } }, short_name),
         optional(client.user.as_deref().map(short_name)),
-        html! { (host) span.dim { ":" (client.last_tcp_port) } },
+        // A SQL source and an embedding program have no address.
+        html! { @if client.last_tcp_port != 0 { (host) span.dim { ":" (client.last_tcp_port) } } },
         client.port.render(),
         client.members.join(", ").render(),
         decimal(client.rate.requests_per_s).render(),

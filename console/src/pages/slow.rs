@@ -67,7 +67,10 @@ fn row(request: &SlowRequest) -> Row<7> {
     };
     let client = html! {
         @if let Some(user) = &request.user { div { (short_name(user)) } }
-        div.dim { (request.client) @if let Some(name) = &request.client_name { " " (short_name(name)) } }
+        // A SQL source and an embedding program have no address.
+        @if !request.client.ends_with(":0") {
+            div.dim { (request.client) @if let Some(name) = &request.client_name { " " (short_name(name)) } }
+        }
     };
     let cells = [
         utc(request.began_ms).render(),

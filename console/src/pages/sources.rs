@@ -82,8 +82,8 @@ fn figures_of(report: &Report) -> [Figure<'static>; 5] {
     let applied = report.cursor.as_ref().map_or(0, |cursor| cursor.applied);
     [
         figure("State", Some(state.into()), state_tone, ""),
-        figure("Lag", lag_ms.map(delay), tone_of_source(state, lag_ms), "The age of the oldest waiting transaction."),
-        figure("Backlog", backlog.map(|it| count(it.transactions)), Tone::Plain, "Transactions that wait."),
+        figure("Lag", lag_ms.map(delay), tone_of_source(state, lag_ms), "The wait of the oldest transaction."),
+        figure("Backlog", backlog.map(|it| count(it.transactions)), Tone::Plain, "Transactions not yet applied."),
         figure("Applied", Some(count(applied)), Tone::Plain, "Transactions since the source was added."),
         figure("Rejected", rejected.map(count), rejected_tone, "Transactions in triune.rejected."),
     ]

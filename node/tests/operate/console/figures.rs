@@ -81,7 +81,7 @@ fn the_recovery_point_ages_while_the_archive_is_unavailable() {
     symlink(&archive, &mount).unwrap();
     cluster.flag(format!("--archive={}", mount.display()).leak());
     cluster.bootstrap();
-    let is_recent = |it: &str| it.ends_with(" ms ago") || number(it, " s ago").is_some_and(|seconds| seconds < 3.0);
+    let is_recent = |it: &str| number(it, " s ago").is_some_and(|seconds| seconds < 3.0);
     await_figure(&cluster, "Recovery point", is_recent);
 
     fs::remove_file(&mount).unwrap();

@@ -1,6 +1,7 @@
 //! The page of the SQL sources: the state and lag of each, its tracked tables, and why it has rejected transactions.
 //!
-//! Only root sees tables and reasons, because they quote topics and keys.
+//! Only root gets the lists of tables and reasons, because they quote topics and keys. The role `monitor` sees the source's
+//! problems, as on the first page, and one of those names the first failing table and its failure.
 
 use axum::response::Response;
 use futures_util::future::join;
@@ -33,16 +34,14 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
         reports.map_err(|_| Failure::unavailable("Cannot list the sources: the leader is not responding."))?;
     let render = move || {
         html! {
-            @for report in &reports { (source(report, &cluster)) }
+            @for report in &reports {
+                (source(report, &cluster))
+                @if is_root && report.is_configured { (details(report.details.as_ref())) }
+            }
             @if reports.is_empty() {
                 p.dim { "No sources. Add one with " code { "--source NAME=URL" } "." }
             } @else if !is_root {
-                p.dim { "Tracked tables and the reasons for rejections require the root role." }
-            } @else if reports.iter().any(|report| report.backlog.is_some() && report.details.is_none()) {
-                p.dim {
-                    "A database has not listed its tables and rejections in time. If that persists, run the migration of "
-                    code { "triune source sql" } " again."
-                }
+                p.dim { "The lists of tracked tables and of reasons for rejections require the root role." }
             }
         }
     };
@@ -59,9 +58,15 @@ fn source(report: &Report, cluster: &Cluster) -> Markup {
         @for problem in problems::of_source(&cluster.seen_from, report) {
             div.problem { strong { (problem.text) } br; (prose(&problem.advice)) }
         }
-        @if let Some(details) = &report.details {
-            (rejections(&details.rejections))
-            (tracks(&details.tracks))
+    }
+}
+
+fn details(details: Option<&Result<Details, String>>) -> Markup {
+    html! {
+        @match details {
+            Some(Ok(details)) => { (rejections(&details.rejections)) (tracks(&details.tracks)) }
+            Some(Err(reason)) => { div.problem { "Cannot list the tracked tables and rejections: " (prose(reason)) } }
+            None => { p.dim { "The database has not listed its tracked tables and rejections yet." } }
         }
     }
 }
@@ -96,7 +101,7 @@ fn rejections(rejections: &[Rejection]) -> Markup {
         @if !rejections.is_empty() { h3 { "Reasons for rejections" } }
         (table("rejections", columns, rejections.iter().map(row)))
         @if rejections.len() == Details::REJECTIONS_MAX {
-            p.dim { "These are the newest reasons. The view " code { "triune.rejected_calls" } " has all." }
+            p.dim { "These are the newest reasons. The table " code { "triune.rejected" } " has all." }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use triune_member::MemberClient;
@@ -43,6 +43,10 @@ struct Database {
     signals: Signals,
     /// A second connection, so that a report or a retry does not wait for a round.
     for_reports: Arc<Mutex<Box<dyn Outbox>>>,
+    /// When the details may be queried again. The running query holds the lock.
+    details_due: Arc<Mutex<Instant>>,
+    /// The result of the last such query.
+    details: watch::Sender<Option<Result<Details, String>>>,
 }
 
 /// The state of one source.
@@ -58,8 +62,8 @@ pub struct Report {
     pub backlog: Option<Backlog>,
     /// Why the last round failed, or why there is no backlog. The source retries automatically.
     pub failure: Option<String>,
-    /// `None` unless the report is one of [`Sources::detailed_reports`], and the database has responded.
-    pub details: Option<Details>,
+    /// The result of the last query for the details. `None` until one has ended, and without [`Sources::detailed_reports`].
+    pub details: Option<Result<Details, String>>,
 }
 
 impl Report {
@@ -138,16 +142,25 @@ struct WireReport {
     failure: Option<String>,
     #[prost(message, optional, tag = "6")]
     details: Option<Details>,
+    #[prost(string, optional, tag = "7")]
+    details_failure: Option<String>,
 }
 
 impl From<Report> for WireReport {
     fn from(Report { name, is_configured, cursor, backlog, failure, details }: Report) -> Self {
-        Self { name, is_configured, cursor: cursor.map(CursorRow::from), backlog, failure, details }
+        let (details, details_failure) = match details.transpose() {
+            Ok(details) => (details, None),
+            Err(reason) => (None, Some(reason)),
+        };
+        Self { name, is_configured, cursor: cursor.map(CursorRow::from), backlog, failure, details, details_failure }
     }
 }
 
 impl From<WireReport> for Report {
-    fn from(WireReport { name, is_configured, cursor, backlog, failure, details }: WireReport) -> Self {
+    fn from(
+        WireReport { name, is_configured, cursor, backlog, failure, details, details_failure }: WireReport,
+    ) -> Self {
+        let details = details.map(Ok).or(details_failure.map(Err));
         Self { name, is_configured, cursor: cursor.map(Cursor::from), backlog, failure, details }
     }
 }
@@ -158,6 +171,8 @@ impl Sources {
         let database = |connect: Connect| Database {
             for_reports: Arc::new(connect().into()),
             signals: Signals::default(),
+            details_due: Arc::new(Instant::now().into()),
+            details: watch::Sender::new(None),
             connect,
         };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
@@ -198,7 +213,8 @@ impl Sources {
         self.call_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
     }
 
-    /// Like [`Self::reports`], with the [`Details`] of each source. These cost further queries, in the same two seconds.
+    /// Like [`Self::reports`], with the [`Details`] of each source. These are usually up to five seconds old, and
+    /// older if the database is slow to list them.
     ///
     /// # Errors
     /// If no leader responds within four seconds.
@@ -352,22 +368,33 @@ async fn report(name: String, database: Arc<Database>, wants_details: bool) -> R
     let failure = database.signals.progress.borrow().failure.clone();
     let failure = failure.or_else(|| backlog.as_ref().err().map(ToString::to_string));
     let backlog = backlog.unwrap_or_default();
-    let details = if wants_details && backlog.is_some() {
-        timeout_at(deadline, details(&name, &database)).await.unwrap_or_default()
-    } else {
-        None
-    };
+    let details = if wants_details { details(database, deadline).await } else { None };
     Report { name, is_configured: true, cursor: None, backlog, failure, details }
 }
 
-/// The source works without its details, so an error is not a failure of the source.
-async fn details(source: &str, database: &Database) -> Option<Details> {
-    let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
-    // If this is cancelled, the query keeps the lock. So a slow database never runs two of them at once.
-    let details = tokio::spawn(async move { outbox.details().await }).await.ok()?;
-    details.inspect_err(|error| tracing::debug!(source, %error, "cannot list the tracks and rejections")).ok()
+/// Starts a query if one is due, and waits for it until `deadline`. Returns the latest result.
+///
+/// After a mass rejection, the query can take many seconds. So it has a connection of its own, which delays no report.
+async fn details(database: Arc<Database>, deadline: Instant) -> Option<Result<Details, String>> {
+    if let Ok(mut due) = Arc::clone(&database.details_due).try_lock_owned()
+        && *due <= Instant::now()
+    {
+        let database = Arc::clone(&database);
+        let query = tokio::spawn(async move {
+            let began = Instant::now();
+            let mut outbox = (database.connect)();
+            let details = outbox.details().await.map_err(|error| error.to_string());
+            database.details.send_replace(Some(details));
+            // The database spends at most a tenth of its time on this, however many pages are open.
+            *due = Instant::now() + DETAILS_PAUSE_MIN.max(9 * began.elapsed());
+        });
+        // A late result is kept for the next request.
+        let _ = timeout_at(deadline, query).await;
+    }
+    database.details.borrow().clone()
 }
 
 const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Service };
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
+const DETAILS_PAUSE_MIN: Duration = Duration::from_secs(5);
 const FIRST_READ_PAUSE: Duration = Duration::from_millis(50);

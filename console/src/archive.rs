@@ -74,6 +74,16 @@ impl Archive {
         age + &self.details()
     }
 
+    /// Chooses among the members' views. One that knows no restore point gives its own uptime as the age.
+    pub(crate) fn best_informed<'a>(views: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
+        views.min_by_key(|view| (!view.has_restore_point(), view.age_ms))
+    }
+
+    /// Returns the start of a gap that has not ended. The last restore point is from then.
+    pub(crate) fn open_gap_ms(&self) -> Option<u64> {
+        self.last_gap.and_then(|(from, to)| to.is_none().then_some(from))
+    }
+
     /// During a gap, the restore points from before it remain.
     pub(crate) const fn has_restore_point(&self) -> bool {
         self.last_cut_ms.is_some() || self.last_gap.is_some()
@@ -108,6 +118,13 @@ mod tests {
     use triune_member::recovery::archive::CutKey;
 
     use super::*;
+
+    #[test]
+    fn a_restarted_member_does_not_hide_the_age_that_the_others_know() {
+        let restarted = Archive { age_ms: 3_000, ..Archive::default() };
+        let informed = Archive { age_ms: 3_600_000, last_cut_ms: Some(7), ..Archive::default() };
+        assert_eq!(Archive::best_informed([&restarted, &informed].into_iter()), Some(&informed));
+    }
 
     #[test]
     fn a_cut_is_not_shown_before_the_first_bases_are_complete() {

@@ -146,7 +146,7 @@ impl Cluster {
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
             fault_tolerance,
-            archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
+            archive: Archive::best_informed(current().filter_map(|report| report.archive.as_ref())).cloned(),
             problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
             events: merge_events(responses.iter().flat_map(|response| response.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),

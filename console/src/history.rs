@@ -77,13 +77,13 @@ impl Meter {
         }
     }
 
-    /// Returns the increase per second, or 0 until there are two samples.
-    pub(crate) fn rate(&self) -> f64 {
+    /// Returns the increase per second, or `None` until there are two samples.
+    pub(crate) fn rate(&self) -> Option<f64> {
         match (self.0.front(), self.0.back()) {
             (Some((from, first)), Some((to, last))) if from < to => {
-                last.saturating_sub(*first) as f64 / to.saturating_sub(*from).as_secs_f64()
+                Some(last.saturating_sub(*first) as f64 / to.saturating_sub(*from).as_secs_f64())
             }
-            _ => 0.0,
+            _ => None,
         }
     }
 }
@@ -111,9 +111,9 @@ mod tests {
         let mut meter = Meter::default();
         let rates = [(0, 7), (5, 57), (10, 57), (15, 57)].map(|(seconds, total)| {
             meter.add(Duration::from_secs(seconds), total);
-            meter.rate().to_string()
+            meter.rate()
         });
-        assert_eq!(rates, ["0", "10", "5", "0"]);
+        assert_eq!(rates, [None, Some(10.0), Some(5.0), Some(0.0)]);
     }
 
     #[test]

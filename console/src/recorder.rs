@@ -153,7 +153,7 @@ impl Recorder {
             events: self.events.lock().clone(),
             series: self.history.lock().series(),
             commits: self.commits.counts(),
-            client_commits_per_s: self.client_commits.lock().rate(),
+            client_commits_per_s: self.client_commits.lock().rate().unwrap_or(0.0),
             has_sources,
             sources,
             source_lags,

@@ -21,8 +21,8 @@ pub struct Source {
     pub lag_ms: Option<u64>,
     /// The number of such transactions. `None` if the database did not respond.
     pub backlog: Option<u64>,
-    /// The recent rate of applied SQL transactions.
-    pub applied_per_s: f64,
+    /// The recent rate of applied SQL transactions. `None` after this member's first check.
+    pub applied_per_s: Option<f64>,
 }
 
 /// By the name of a source, its longest lag in ms in each slot of time. A slot's number is its Unix time divided by

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -42,7 +43,8 @@ async fn content(request: &PageRequest, name: &str) -> Result<Markup, Failure> {
     };
     let sizes = sizes(request, name).await?;
     let activity = activity_of(request, name, &sizes).await?;
-    let partition = request.number::<u16>("partition");
+    let has_offset = request.has("offset") || request.has("before");
+    let partition = request.number::<u16>("partition").or(has_offset.then_some(0));
     let records = match partition {
         Some(partition) => {
             records(request, &topic, partition.into(), offsets.get(usize::from(partition)).cloned()).await
@@ -126,9 +128,21 @@ async fn newest_records(
     let partitions = Vec::from_iter((0..).zip(offsets).filter(|(_, stored)| !stored.is_empty()));
     let mut is_complete = partitions.len() <= PARTITIONS_READ_MAX;
     let mut records = Vec::new();
+    let mut failures = Vec::new();
+    let deadline = Instant::now() + NEWEST_RECORDS_TIMEOUT;
     // One partition at a time, because a record keeps its whole batch in memory.
     for (partition, stored) in partitions.into_iter().take(PARTITIONS_READ_MAX) {
-        let page = inspector.records(&request.visitor, topic, partition, PageAt::EndOf(stored.clone())).await?;
+        if Instant::now() > deadline {
+            is_complete = false;
+            break;
+        }
+        let page = match inspector.records(&request.visitor, topic, partition, PageAt::EndOf(stored.clone())).await {
+            Ok(page) => page,
+            Err(error) => {
+                failures.push(format!("Cannot read partition {partition}: {error}."));
+                continue;
+            }
+        };
         is_complete &= page.offsets.end >= stored.end;
         records.extend(page.records.into_iter().map(|record| (partition, record)));
         records.sort_by_key(|(_, record)| Reverse((record.timestamp_ms, record.offset)));
@@ -139,14 +153,15 @@ async fn newest_records(
     let name = topic.name.clone();
     let table = blocking(move || records_table(&name, &records, Details::Collapsed)).await;
     Ok(html! {
+        @for failure in &failures { div.problem { (failure) } }
         @if !is_complete {
             p.dim {
-                "Newer records may be missing, because the topic has many partitions, large records or an open transaction. "
+                "Newer records may be missing, because the topic has many or slow partitions, large records or an open transaction. "
                 "Choose a partition below to see all of its records."
             }
         }
         (table)
-        @if is_empty { p.dim { "No committed records here." } }
+        @if is_empty && failures.is_empty() { p.dim { "No committed records here." } }
     })
 }
 
@@ -222,5 +237,7 @@ fn settings(topic: &TopicDescription) -> Markup {
 }
 
 const NEWEST_RECORDS_MAX: usize = 20;
+/// No further partition is read after this time. A read may have to wait for a bucket.
+const NEWEST_RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each partition costs a read of up to 1 MiB.
 const PARTITIONS_READ_MAX: usize = 32;

@@ -152,8 +152,10 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
     until("both are rejected", || (stat(&page_of(&cluster, "root", "/sources"), "Rejected") == "2").then_some(()));
     postgres.sql(r"INSERT INTO triune.rejected (txn, n, reason, committed_at) VALUES (1, 1, E'<b>\u202e', now())");
 
-    let sources =
-        until("the details arrive", || Some(page_of(&cluster, "root", "/sources")).filter(|it| it.contains("<h3>")));
+    let sources = until("the details arrive", || {
+        Some(page_of(&cluster, "root", "/sources"))
+            .filter(|it| column(it, "Reason").len() == 2 && it.contains(r"u{202e}"))
+    });
     let reasons = column(&sources, "Reason");
     assert_eq!(column(&sources, "Transactions"), ["1", "2"]);
     assert_eq!(reasons[0], format!(r"{ESCAPED}\u{{202e}}"));
@@ -170,4 +172,11 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
     let limited = page_of(&cluster, "monitor", "/sources");
     assert_eq!(stat(&limited, "Rejected"), "3");
     assert!(!limited.contains("<td") && !limited.contains(ESCAPED), "{limited}");
+    assert!(!limited.contains("secret") && !limited.contains("topic?name"), "{limited}");
+
+    postgres.sql("REVOKE EXECUTE ON FUNCTION triune.list_tracks FROM reader");
+    let failed = until("the error is shown", || {
+        Some(page_of(&cluster, "root", "/sources")).filter(|it| it.contains("triune.allow(ROLE, 'source')"))
+    });
+    assert_eq!(stat(&failed, "State"), "running");
 }

@@ -15,8 +15,8 @@ use crate::archive::Archive;
 use crate::commits::{CommitCounts, sum_by_origin};
 use crate::fault_tolerance::{FaultTolerance, lost_zones};
 use crate::problems;
-use crate::report::{Event, LOG, Point, Problem, Report, Role};
-use crate::sources::{Lags, Source, merge_lags};
+use crate::report::{Event, LOG, Lags, Point, Problem, Report, Role, Source};
+use crate::sources::merge_lags;
 use crate::text::{count, size};
 
 /// The whole cluster, as seen by one member. Its JSON form is the response to `GET /api/status`.

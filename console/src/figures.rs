@@ -6,8 +6,7 @@ use crate::cluster::Cluster;
 use crate::history::METER_WINDOW;
 use crate::markup::{Figure, Tone};
 use crate::problems::{ARCHIVE_AGE_MS_MAX, SOURCE_DELAY_MS_MAX};
-use crate::report::Role;
-use crate::sources::Source;
+use crate::report::{Role, Source};
 use crate::text::{count, decimal, delay, duration};
 
 pub(crate) fn of_cluster(cluster: &Cluster) -> [Figure<'static>; 5] {

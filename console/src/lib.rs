@@ -46,7 +46,6 @@ pub use console::Console;
 pub use fault_tolerance::FaultTolerance;
 pub use groups::{Group, Groups, MemberLoad};
 pub use overview::overview_html;
-pub use report::{Event, Point, Problem, Role};
+pub use report::{Event, Point, Problem, Role, Source};
 pub use requests::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
-pub use sources::Source;
 pub use text::{size, utc};

@@ -9,7 +9,6 @@ use triune_cache::service::Survey;
 
 use crate::archive::Archive;
 use crate::commits::CommitCounts;
-use crate::sources::{Lags, Source};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -98,6 +97,26 @@ pub struct Event {
     /// The names of the members that noticed it.
     pub members: Vec<String>,
 }
+
+/// One SQL source at the leader's last check.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Source {
+    /// The source's name in the settings.
+    pub name: String,
+    /// One of [`triune_txn::source::Report::STATES`].
+    pub state: String,
+    /// The age of the oldest transaction that is not applied yet, or 0. `None` if the database did not respond.
+    pub lag_ms: Option<u64>,
+    /// The number of such transactions. `None` if the database did not respond.
+    pub backlog: Option<u64>,
+    /// The recent rate of applied SQL transactions. `None` after this member's first check.
+    pub applied_per_s: Option<f64>,
+}
+
+/// By the name of a source, its longest lag in ms in each slot of time. A slot's number is its Unix time divided by
+/// [`SLOT_MS`].
+pub(crate) type Lags = BTreeMap<String, BTreeMap<u64, u64>>;
 
 /// The operations of up to 20 seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]

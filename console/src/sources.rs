@@ -3,31 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use triune_txn::source::Report;
 
 use crate::history::Meter;
-use crate::report::{HISTORY_MS, SLOT_MS};
-
-/// One SQL source at the leader's last check.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Source {
-    /// The source's name in the settings.
-    pub name: String,
-    /// One of [`Report::STATES`].
-    pub state: String,
-    /// The age of the oldest transaction that is not applied yet, or 0. `None` if the database did not respond.
-    pub lag_ms: Option<u64>,
-    /// The number of such transactions. `None` if the database did not respond.
-    pub backlog: Option<u64>,
-    /// The recent rate of applied SQL transactions. `None` after this member's first check.
-    pub applied_per_s: Option<f64>,
-}
-
-/// By the name of a source, its longest lag in ms in each slot of time. A slot's number is its Unix time divided by
-/// [`SLOT_MS`].
-pub(crate) type Lags = BTreeMap<String, BTreeMap<u64, u64>>;
+use crate::report::{HISTORY_MS, Lags, SLOT_MS, Source};
 
 /// What one member knows of the sources.
 #[derive(Debug, Default)]

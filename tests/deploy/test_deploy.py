@@ -140,6 +140,11 @@ def test_chart_passes_labels_and_priority_to_all_pods():
     assert sum(pod["metadata"]["labels"].items() >= selector.items() for pod in pods) == 1
 
 
+def test_chart_treats_null_as_unset():
+    _, pods = render("commonLabels=null,podLabels=null,podAnnotations=null,priorityClassName=null")
+    assert not any("priorityClassName" in pod["spec"] for pod in pods)
+
+
 @pytest.mark.parametrize(("value", "expected"), [("1000680000", 1000680000), ("null", None)])
 def test_chart_runs_as_another_user_or_the_one_of_the_platform(value, expected):
     ids = "runAsUser", "runAsGroup", "fsGroup"
@@ -168,7 +173,7 @@ INVALID_VALUES = {
     "dataGroups=8,membersJob=false": "needs membersJob",
     "separateNodes=true,affinity.nodeAffinity.a=b": "only one of them",
     "history=null": "--reset-then-reuse-values",
-    "priorityClassName=null": "--reset-then-reuse-values",
+    "podSecurityContext=null": "set only its three IDs to null",
     r"podLabels.app\.kubernetes\.io/component=member": "app.kubernetes.io/component",
     "podSecurityContext.runAsUser=triune": "/podSecurityContext/runAsUser",
 }

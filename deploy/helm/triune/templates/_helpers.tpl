@@ -65,7 +65,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 
 {{/* The labels of a Job's pod. They do not match the selector of the members. */}}
 {{- define "triune.jobLabels" -}}
-{{ merge (dict) .Values.podLabels (include "triune.labels" . | fromYaml) | toJson }}
+{{ merge (dict) (.Values.podLabels | default dict) (include "triune.labels" . | fromYaml) | toJson }}
 {{- end }}
 
 {{/* What the pods of the members and of the Jobs share. By default it meets the Pod Security Standard "restricted". */}}

@@ -22,9 +22,9 @@ spec:
     matchLabels: {{ $selector }}
   template:
     metadata:
-      labels: {{ merge (fromJson $selector) .Values.podLabels .Values.commonLabels | toJson }}
+      labels: {{ merge (fromJson $selector) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toJson }}
       {{- /* Annotations have the same syntax in all kinds of object. */}}
-      annotations: {{ merge (dict) .Values.podAnnotations .Values.external.annotations (.Values.serviceAccount.annotations | default dict) | toJson }}
+      annotations: {{ merge (dict) (.Values.podAnnotations | default dict) .Values.external.annotations (.Values.serviceAccount.annotations | default dict) | toJson }}
     spec:
       {{- include "triune.member" . | nindent 6 }}
         - name: data

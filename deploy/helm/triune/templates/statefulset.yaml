@@ -26,7 +26,7 @@ spec:
     matchLabels: {{- include "triune.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{ merge (include "triune.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toJson }}
+      labels: {{ merge (include "triune.selector" . | fromYaml) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) | toJson }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "triune.member" . | nindent 6 }}

@@ -3,8 +3,11 @@ Rejects what the schema cannot: values that conflict with each other or with the
 point. Helm renders the templates from z to a, so these messages come first.
 */}}
 {{- $name := include "triune.name" . }}
-{{- if not (and (hasKey .Values "history") (hasKey .Values "priorityClassName")) }}
+{{- if not (hasKey .Values "history") }}
 {{- fail "--reuse-values hides the values that this version of the chart adds; use --reset-then-reuse-values" }}
+{{- end }}
+{{- if not .Values.podSecurityContext }}
+{{- fail "podSecurityContext is missing. For OpenShift, set only its three IDs to null. For an upgrade from an older chart, use --reset-then-reuse-values" }}
 {{- end }}
 
 {{- range $user, $values := .Values.users }}

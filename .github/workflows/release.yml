@@ -3,6 +3,8 @@ name: release
 on:
   push:
     tags: ["v*"]
+  # On a branch, this is a rehearsal: it builds and tests everything, and drafts no release.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -18,11 +20,12 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup update --no-self-update stable
+      - run: echo "VERSION=$(cargo pkgid -p triune-node | sed 's/.*@//')" >>"$GITHUB_ENV"
       - name: Check that the tag names this version, and that its formats are kept
+        if: github.ref_type == 'tag'
         run: |
-          version=$(cargo pkgid -p triune-node | sed 's/.*@//')
-          test "$GITHUB_REF_NAME" = "v$version"
-          test -d "tests/fixtures/$version"
+          test "$GITHUB_REF_NAME" = "v$VERSION"
+          test -d "tests/fixtures/$VERSION"
       - name: Install what the profile-guided optimisation needs
         if: runner.os == 'Linux' && runner.arch == 'X64'
         run: |
@@ -44,7 +47,7 @@ jobs:
       - name: Build and test the image
         if: runner.os == 'Linux'
         run: |
-          image=triune:${GITHUB_REF_NAME#v}
+          image=triune:$VERSION
           docker build -f "$UNPACKED/deploy/Containerfile" -t "$image" "$UNPACKED"
           docker compose -f "$UNPACKED/deploy/compose.yaml" up --wait
           REDIS_URL=redis://127.0.0.1:6379 KAFKA_BOOTSTRAP_SERVERS=127.0.0.1:9092 ETCD_ENDPOINTS=127.0.0.1:2379 \
@@ -60,6 +63,7 @@ jobs:
 
   draft:
     needs: build
+    if: github.ref_type == 'tag'
     runs-on: ubuntu-latest
     permissions:
       contents: write

@@ -6,16 +6,25 @@ import struct
 from urllib.parse import urlsplit
 
 
-def exchange(variable, request, expected):
+def address_in(variable):
     address = urlsplit("//" + os.environ[variable].split("://")[-1])
-    with socket.create_connection((address.hostname, address.port), timeout=30) as connection:
+    return address.hostname, address.port
+
+
+def exchange(address, request, expected, skipped=0):
+    """The reply must continue with `expected` after its first `skipped` bytes."""
+    with socket.create_connection(address, timeout=30) as connection:
         connection.sendall(request)
-        reply = connection.makefile("rb").read(12)
-    assert expected in reply, f"{variable}: {reply}"
-    print(variable, "replies")
+        reply = connection.makefile("rb").read(skipped + len(expected))
+    assert reply[skipped:] == expected, f"{address}: {reply}"
+    print(address, "replies")
 
 
-exchange("REDIS_URL", b"ECHO greeting\r\n", b"$8\r\ngreeting")
-exchange("ETCD_ENDPOINTS", b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 200")
-# ApiVersions, version 0, without a client ID. The reply repeats the correlation ID, followed by the error code 0.
-exchange("KAFKA_BOOTSTRAP_SERVERS", struct.pack(">ihh4sh", 10, 18, 0, b"ping", -1), b"ping\0\0")
+exchange(address_in("REDIS_URL"), b"PING\r\n", b"+PONG")
+exchange(address_in("ETCD_ENDPOINTS"), b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 200")
+
+# Metadata, version 1, without a client ID or topics. The first broker must have the address that we used. It follows
+# the size, the correlation ID, the number of brokers and the broker's ID.
+host, port = address_in("KAFKA_BOOTSTRAP_SERVERS")
+broker = struct.pack(">h", len(host)) + host.encode() + struct.pack(">i", port)
+exchange((host, port), struct.pack(">ihhihi", 14, 3, 1, 0, -1, 0), broker, skipped=16)

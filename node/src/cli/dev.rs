@@ -116,9 +116,9 @@ fn adjust_for_throwaway(layers: &mut Layers, root: &str) -> Result<(), ConfigErr
         return Err(ConfigError::NotInThrowaway { key, origin });
     }
     layers.set_flag("node.data_dir", root.to_owned());
-    // The default reserves gigabytes, and the disk of a CI runner is often fuller than that.
-    if layers.find("mq.disk_free_min").is_none() {
-        layers.set_flag("mq.disk_free_min", "64MiB".to_owned());
+    // The default archive would write everything twice, and be deleted with the rest.
+    if layers.find("archive.url").is_none() {
+        layers.set_flag("archive.url", String::new());
     }
     Ok(())
 }

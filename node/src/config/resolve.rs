@@ -48,7 +48,7 @@ pub(crate) struct Resolved {
     pub(crate) is_read_only: bool,
     /// Whether the member runs within an application, which owns the process and its environment.
     pub(crate) is_embedded: bool,
-    /// Whether the member belongs to a `triune dev` that listens on all interfaces, as it does in a container.
+    /// Whether the advertised Kafka address depends on the client, as for `triune dev` in a container.
     pub(crate) is_dev_container: bool,
     /// The ports that `--listeners` can open.
     ports: BTreeMap<Listener, Port>,
@@ -303,6 +303,8 @@ impl Dev {
                 ("cache.memory_databases", "8-15".to_owned()),
                 ("archive.retention", "1h".to_owned()),
                 ("archive.allow_standby", "true".to_owned()),
+                // The usual default reserves gigabytes, and the disk of a CI runner is often fuller than that.
+                ("mq.disk_free_min", "64MiB".to_owned()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
@@ -317,7 +319,11 @@ impl Dev {
             }
             let member = Resolved::of_member(Texts { layers: &layers, defaults }, &Listener::ALL);
             let mut member = member.map_err(with_flags_of_dev)?;
-            member.is_dev_container = is_wildcard;
+            // Clients must not bypass a proxy that the operator has named.
+            let has_proxy = member.is_set("kafka.advertise")
+                && member.port(Listener::Kafka).is_some_and(|port| !port.advertise.is_loopback());
+            // In that mode a request without a login can change the advertised Kafka port.
+            member.is_dev_container = is_wildcard && member.node.insecure && !has_proxy;
             sources::shorten_connections(&mut member.sources);
             Ok::<_, ConfigError>(member)
         });

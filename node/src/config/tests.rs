@@ -223,6 +223,16 @@ fn a_member_that_joins_dev_learns_its_bucket() {
 }
 
 #[test]
+fn dev_on_all_interfaces_infers_kafka_addresses_unless_a_proxy_is_named() {
+    let infers = |advertise| {
+        let flags = [("node.listen_host", "0.0.0.0"), ("node.insecure", "true"), ("kafka.advertise", advertise)];
+        Dev::resolve(&layers(&flags).unwrap(), 1, false).unwrap().members[0].is_dev_container
+    };
+    assert!(infers("127.0.0.1:19092"));
+    assert!(!infers("proxy:9092"));
+}
+
+#[test]
 fn dev_rejects_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
     let Err(error) = Dev::resolve(&named, 3, false) else { panic!("dev accepted a name") };

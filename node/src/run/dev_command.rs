@@ -1,9 +1,12 @@
-//! Runs the command of `triune dev -- COMMAND`, and passes signals on to it so that each arrives once.
+//! Runs the command of `triune dev -- COMMAND`, and passes signals on to it.
 //!
 //! | this process has | the command runs in | a signal goes to |
 //! |---|---|---|
 //! | a controlling terminal | the same process group, so that it can read the terminal and Ctrl-Z stops it | the command, unless the terminal has sent it to both |
 //! | none, as in CI | a group of its own, which a signal to this group does not reach | that group |
+//!
+//! So Ctrl-C arrives once, and so does every signal without a terminal. With a terminal, a signal that a process sends
+//! to the whole group, as `kill %1` does, can arrive twice.
 //!
 //! No signal stops the cluster while the command runs, so the command can use it to clean up.
 
@@ -55,10 +58,16 @@ pub(super) fn run(command: &mut Command, throwaway: &mut Throwaway) -> io::Resul
 
     loop {
         if let Some(status) = child.try_wait()? {
+            if !has_terminal {
+                // What the command has left in the background would keep a CI job's output open.
+                forward(SIGTERM, &child, has_terminal);
+            }
             return Ok(status);
         }
         for origin in signals.wait() {
-            let is_from_keyboard = matches!(origin.signal, SIGINT | SIGQUIT) && origin.process.is_none();
+            // macOS names a sender even for the keys of a terminal.
+            let is_from_terminal = has_terminal && (origin.process.is_none() || cfg!(target_os = "macos"));
+            let is_from_keyboard = is_from_terminal && matches!(origin.signal, SIGINT | SIGQUIT);
             if origin.signal != SIGCHLD && !is_from_keyboard {
                 forward(origin.signal, &child, has_terminal);
             }

@@ -42,14 +42,17 @@ pub(super) fn of(dev: &Dev, members: &[&Resolved]) -> BTreeMap<&'static str, Str
     variables
 }
 
-/// Lists the variables of the `triune` commands that a command must not inherit, because they are for another cluster.
-pub(super) fn stale(dev: &Dev) -> Vec<&'static str> {
-    let mut names = vec!["TRIUNE_ENDPOINTS", "TRIUNE_CONSOLE_URL", "TRIUNE_CACERT", "TRIUNE_CERT", "TRIUNE_KEY"];
+/// Lists the variables that a command must not inherit, because they are for other servers.
+pub(super) fn stale(dev: &Dev) -> Vec<String> {
+    let mut options = vec!["ENDPOINTS", "CACERT", "CERT", "KEY"];
     // With authentication, the caller has chosen the password, and may have put it into these variables.
     if dev.members.iter().all(|member| member.auth.root_password_file.is_none()) {
-        names.extend(["TRIUNE_USER", "TRIUNE_PASSWORD", "TRIUNE_TOKEN_FILE"]);
+        options.extend(["USER", "PASSWORD", "TOKEN_FILE"]);
     }
-    names
+    let of_tools = options.into_iter().flat_map(|option| [format!("TRIUNE_{option}"), format!("ETCDCTL_{option}")]);
+    // Otherwise a test would use a real server in place of a port that `--listeners` has closed.
+    let addresses = ["REDIS_URL", "KAFKA_BOOTSTRAP_SERVERS", "ETCD_ENDPOINTS", "TRIUNE_CONSOLE_URL"];
+    of_tools.chain(addresses.map(str::to_owned)).collect()
 }
 
 /// Returns the address at which a browser reaches the console, if the admin port is open.

@@ -64,9 +64,23 @@ fn kill_9_leaves_no_process_and_no_directory() {
     assert!(!tmp.is_empty());
     child.kill().unwrap();
     child.wait().unwrap();
-    // A zombie has no command line.
-    let has_ended = || fs::read(format!("/proc/{grandchild}/cmdline")).unwrap_or_default().is_empty();
-    until("everything is gone", || (has_ended() && tmp.is_empty()).then_some(()));
+    until("everything is gone", || (has_ended(&grandchild) && tmp.is_empty()).then_some(()));
+}
+
+#[test]
+fn a_background_process_ends_with_the_command() {
+    let tmp = Tmp::new();
+    let (mut child, grandchild) = first_line(&mut tmp.script(&[], "sleep 600 & echo $!"));
+    assert!(child.wait().unwrap().success());
+    until("the process has ended", || has_ended(&grandchild).then_some(()));
+}
+
+#[test]
+fn a_closed_port_has_no_variable_even_if_one_is_inherited() {
+    let tmp = Tmp::new();
+    let mut command = tmp.script(&["--listeners=kafka"], "echo ${REDIS_URL-unset} ${ETCDCTL_CACERT-unset}");
+    command.env("REDIS_URL", "redis://production").env("ETCDCTL_CACERT", "ca.pem");
+    assert_eq!(output(&mut command).unwrap(), "unset unset\n");
 }
 
 #[test]
@@ -162,6 +176,11 @@ impl Drop for Tmp {
     fn drop(&mut self) {
         let _not_empty = fs::remove_dir(&self.0);
     }
+}
+
+/// A zombie counts as ended. It has no command line.
+fn has_ended(pid: &str) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
 }
 
 /// Starts `command`, and waits for the first line of its output. The pipe stays open.

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/pressly/goose/v3"
@@ -23,18 +25,20 @@ import (
 const durableDB, cacheDB = 0, 8
 
 type shop struct {
-	db             *pgxpool.Pool
+	db             database
 	durable, cache *redis.Client
+}
+
+// database is a pool, or a transaction that a unit test rolls back.
+type database interface {
+	Begin(ctx context.Context) (pgx.Tx, error)
+	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
 }
 
 func main() {
 	ctx := context.Background()
-	// pgx finds the server in PGHOST, PGPORT, PGUSER and PGPASSWORD.
-	db, err := pgxpool.New(ctx, "dbname=shop")
-	check(err)
-	check(goose.Up(stdlib.OpenDBFromPool(db), "migrations"))
-
-	s := &shop{db: db, durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
+	s := &shop{db: connectAndMigrate(ctx, "shop"), durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
 	go s.work(ctx)
 	go s.consume(ctx, connectKafka())
 	http.HandleFunc("GET /orders/{id}", serve(s.show))
@@ -42,9 +46,17 @@ func main() {
 	check(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "8000"), nil))
 }
 
+func connectAndMigrate(ctx context.Context, name string) *pgxpool.Pool {
+	// pgx finds the server in PGHOST, PGPORT, PGUSER and PGPASSWORD.
+	db, err := pgxpool.New(ctx, "dbname="+name)
+	check(err)
+	check(goose.Up(stdlib.OpenDBFromPool(db), "migrations"))
+	return db
+}
+
 func connectKafka() *kgo.Client {
 	options := []kgo.Opt{
-		kgo.SeedBrokers(strings.Split(cmp.Or(os.Getenv("KAFKA_BROKERS"), "127.0.0.1:9092"), ",")...),
+		kgo.SeedBrokers(strings.Split(cmp.Or(os.Getenv("KAFKA_BOOTSTRAP_SERVERS"), "127.0.0.1:9092"), ",")...),
 		kgo.ConsumerGroup(group),
 		kgo.ConsumeTopics("orders"),
 		kgo.SessionTimeout(10 * time.Second),

@@ -3,5 +3,5 @@ import { defineConfig } from "drizzle-kit";
 export default defineConfig({
   dialect: "postgresql",
   schema: "./schema.js",
-  dbCredentials: { url: "postgres:///shop" },
+  dbCredentials: { url: process.env.DATABASE_URL ?? "postgres:///shop" },
 });

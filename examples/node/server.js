@@ -1,12 +1,9 @@
-import { and, eq, sql } from "drizzle-orm";
 import express from "express";
 import { Redis } from "ioredis";
 import { SqlQueue } from "./adapter.cjs";
 import { db, redisUrl } from "./connections.js";
-import { orders } from "./schema.js";
+import { CACHE, pay, show } from "./orders.js";
 
-const CARD_LIMIT = 1000;
-const CACHE = 8; // With `triune dev`, database 8 is in memory and 0 is durable.
 const cache = new Redis(redisUrl, { db: CACHE });
 
 // By default, BullMQ does not retry a failed job.
@@ -14,36 +11,13 @@ const defaultJobOptions = { attempts: 15, backoff: { type: "exponential", delay:
 const queue = new SqlQueue("shipping", { connection: { url: redisUrl }, defaultJobOptions });
 
 const app = express();
-const httpError = (status, message) => Object.assign(new Error(message), { status });
 
 app.get("/orders/:id", async (request, response) => {
-  const id = Number(request.params.id);
-  const [cached, token] = (await cache.call("FILL.GET", `order:${id}`, 2000, 1000)) ?? [];
-  if (cached) return response.send(cached);
-
-  const [order] = await db.select().from(orders).where(eq(orders.id, id));
-  if (!order) {
-    if (token) await cache.call("FILL.CANCEL", `order:${id}`, token); // The next reader need not wait.
-    throw httpError(404, "no such order");
-  }
-  const state = order.paid ? "paid" : "new";
-  // An invalidation revokes the token, so a slow reader cannot store a stale value.
-  if (token) await cache.call("FILL.SET", `order:${id}`, token, state, "EX", 600);
-  response.send(state);
+  response.send(await show(db, cache, Number(request.params.id)));
 });
 
 app.post("/orders/:id/pay", async (request, response) => {
-  const id = Number(request.params.id);
-  await db.transaction(async (tx) => {
-    const unpaid = and(eq(orders.id, id), eq(orders.paid, false));
-    const [order] = await tx.update(orders).set({ paid: true }).where(unpaid).returning();
-    if (!order) throw httpError(404, "no such unpaid order");
-    await tx.execute(sql`SELECT triune.invalidate(${CACHE}, ${`order:${id}`})`);
-    await queue.within(tx).add("ship", { id });
-    await tx.execute(sql`SELECT triune.publish('orders', ${id}, ${JSON.stringify({ amount: order.amount })})`);
-
-    if (order.amount > CARD_LIMIT) throw httpError(402, "declined"); // This rolls back all four.
-  });
+  await pay(db, queue, Number(request.params.id));
   response.send("paid");
 });
 

@@ -5,13 +5,15 @@ invalidation, the job and the event, or rolls them back above a limit. The job s
 `billing` adds each event's amount to the key `revenue`.
 
 The commands come from the page's section "Install and start". Its first block installs, and each line of its second is
-a process. At the end the processes start again, as the users of the section "Before production".
+a process. At the end the processes start again, as the users of the section "Before production". The section "Test it"
+runs each recipe's own tests.
 """
 
 import os
 import re
 import shutil
 import subprocess
+import sys
 import textwrap
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -71,6 +73,18 @@ END $$;
 ALTER TABLE orders RENAME TO order_rows;
 CREATE VIEW orders AS SELECT * FROM order_rows WHERE (SELECT delay_read());
 """
+# The start of an application's test file.
+SUITE = """
+import os
+from kafka import KafkaProducer
+from redis import Redis
+
+def use(addresses):
+    assert Redis.from_url(addresses["REDIS_URL"]).incr("runs") == 1
+    producer = KafkaProducer(bootstrap_servers=addresses["KAFKA_BOOTSTRAP_SERVERS"])
+    assert producer.send("runs", b"one").get(30).offset == 0
+
+"""
 RACED_ORDERS = range(1, 121)
 INVALIDATION_WINDOW_SECONDS = 10
 
@@ -85,7 +99,7 @@ def test_excerpts(name):
             continue
         path = re.findall(rf"\]\(\.\./\.\./examples/{example.name}/(.*?)\)", page[: block.start()])[-1]
         source = (example / path).read_text()
-        indented = (textwrap.indent(block[2], indent * depth) for indent in ("    ", "\t") for depth in range(4))
+        indented = (textwrap.indent(block[2], indent * depth) for indent in ("  ", "\t") for depth in range(7))
         assert any(excerpt in source for excerpt in indented), f"{path} does not contain:\n{block[2]}"
         excerpts += 1
     assert excerpts, "the page shows no code"
@@ -109,7 +123,7 @@ class Run:
         (servers.dir / "bin/triune").symlink_to(servers.binary)
         os.environ["PATH"] = f"{servers.dir}/bin:{os.environ['PATH']}"
         redis_url = f"redis://{HOST}:{servers.ports('redis')[0]}"
-        os.environ.update(PORT=str(self.port), REDIS_URL=redis_url, KAFKA_BROKERS=servers.brokers())
+        os.environ.update(PORT=str(self.port), REDIS_URL=redis_url, KAFKA_BOOTSTRAP_SERVERS=servers.brokers())
 
     def check(self, install, commands):
         self.install(install)
@@ -277,9 +291,27 @@ class Run:
         return self.servers.triune(*arguments, "--brokers", self.servers.brokers())
 
 
+def code_blocks(path, heading, language="sh"):
+    """Returns a page's blocks from a heading on."""
+    page = (REPOSITORY / path).read_text()
+    return re.findall(rf"^```{language}\n(.*?)^```$", page[page.index(heading) :], re.M | re.S)
+
+
 def shell_blocks(name):
-    page = (REPOSITORY / f"docs/recipes/{name}.md").read_text()
-    return re.findall(r"^```sh\n(.*?)^```$", page.partition("## Install and start")[2], re.M | re.S)
+    return code_blocks(f"docs/recipes/{name}.md", "## Install and start")
+
+
+def shell(script, directory, **variables):
+    """Runs a script without the addresses of any cluster, and returns its exit status and output."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("REDIS_", "KAFKA_"))}
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    result = subprocess.run(["bash", "-euc", script], cwd=directory, env=inherited | variables, timeout=900, **output)
+    return result.returncode, result.stdout
+
+
+def succeed(script, directory, **variables):
+    status, output = shell(script, directory, **variables)
+    assert status == 0, f"{script}\n{output[-4000:]}"
 
 
 # The example's servers change the environment and the signal handlers.
@@ -288,7 +320,7 @@ def shell_blocks(name):
 @pytest.mark.parametrize("name", RECIPES)
 def test_recipe(name):
     example = REPOSITORY / "examples" / name
-    install, start, add_users = shell_blocks(name)
+    install, start, _, add_users = shell_blocks(name)
     with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
         servers.start()
         run = Run(servers, RECIPES[name], example)
@@ -301,7 +333,7 @@ def test_recipe(name):
 @pytest.mark.parametrize("name", ["django", "spring"])
 def test_stock_cache_keeps_no_stale_value(name):
     """Readers race with writers while the leader is killed. The frameworks' caches know nothing of fill tokens."""
-    install, start, _ = shell_blocks(name)
+    install, start, *_ = shell_blocks(name)
     os.environ["CACHE_DATABASE"] = "0"
     with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
         servers.start()
@@ -310,6 +342,45 @@ def test_stock_cache_keeps_no_stale_value(name):
         # The page starts the web server first.
         run.start(start.splitlines(), 0)
         run.check_races()
+
+
+@pytest.mark.isolated
+@pytest.mark.usefixtures("binary", "postgres_bin", "go_bin")
+@pytest.mark.parametrize("name", RECIPES)
+def test_own_tests(name):
+    example = REPOSITORY / "examples" / name
+    install, _, tests, _ = shell_blocks(name)
+    unit, integration = tests.splitlines()
+    with Servers(int(os.environ.get("PORT_OFFSET", 22000))) as servers:
+        servers.start()
+        Run(servers, RECIPES[name], example).install(install)
+        succeed(unit, example)
+        succeed(integration, example)
+        # A second cluster cannot read a database that the first run has left behind.
+        assert not psycopg.connect().execute("SELECT 1 FROM pg_database WHERE datname = 'test_shop'").fetchall()
+
+        # The integration test skips itself without Triune. This shows that it has run.
+        status, output = shell(re.sub(r'--source "[^"]*"', "", integration), example)
+        assert status != 0, output
+        assert "REJECTED" in output
+
+
+def test_testing_page(binary, tmp_path):
+    """Runs a suite that needs Redis and Kafka with the page's commands, and with its fixture."""
+    page = "docs/using/testing.md"
+    (tmp_path / "triune").symlink_to(binary)
+    path = os.pathsep.join([str(tmp_path), os.path.dirname(sys.executable), os.environ["PATH"]])
+    suite = tmp_path / "test_suite.py"
+
+    suite.write_text(SUITE + "def test():\n    use(os.environ)\n")
+    succeed(code_blocks(page, "# Testing")[0].splitlines()[0], tmp_path, PATH=path)
+
+    suite.write_text(SUITE + "def test():\n    assert Redis.from_url(os.environ['CELERY_BROKER_URL']).ping()\n")
+    succeed(code_blocks(page, "## Environment variables")[0], tmp_path, PATH=path)
+
+    suite.write_text(SUITE + "def test(addresses):\n    use(addresses)\n")
+    (tmp_path / "conftest.py").write_text(code_blocks(page, "## From a test fixture", "python")[0])
+    succeed("pytest", tmp_path, PATH=path)
 
 
 @pytest.mark.usefixtures("binary", "postgres_bin")

@@ -10,7 +10,7 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "shop"}}
 
 REDIS_URL = os.environ.get("REDIS_URL", "redis://127.0.0.1:6379")
-KAFKA_BROKERS = os.environ.get("KAFKA_BROKERS", "127.0.0.1:9092")
+KAFKA_BOOTSTRAP_SERVERS = os.environ.get("KAFKA_BOOTSTRAP_SERVERS", "127.0.0.1:9092")
 KAFKA_LOGIN = {}
 if "KAFKA_USER" in os.environ:
     KAFKA_LOGIN = {

@@ -14,15 +14,7 @@ class Command(BaseCommand):
 
     def handle(self, *args, **options):
         redis = Redis.from_url(settings.REDIS_URL)
-        consumer = Consumer({
-            "bootstrap.servers": settings.KAFKA_BROKERS,
-            "group.id": GROUP,
-            "auto.offset.reset": "earliest",
-            "enable.auto.commit": False,  # MQ.COMMIT does it.
-            "session.timeout.ms": 10_000,
-            **settings.KAFKA_LOGIN,
-        })
-        consumer.subscribe(["orders"])
+        consumer = subscribe()
         while True:
             event = consumer.poll(1)
             if event is None:
@@ -32,6 +24,19 @@ class Command(BaseCommand):
                 continue
             # An exception must stop the process: the next event would move the cursor past this one.
             bill(redis, event)
+
+
+def subscribe():
+    consumer = Consumer({
+        "bootstrap.servers": settings.KAFKA_BOOTSTRAP_SERVERS,
+        "group.id": GROUP,
+        "auto.offset.reset": "earliest",
+        "enable.auto.commit": False,  # MQ.COMMIT does it.
+        "session.timeout.ms": 10_000,
+        **settings.KAFKA_LOGIN,
+    })
+    consumer.subscribe(["orders"])
+    return consumer
 
 
 def bill(redis, event):

@@ -29,7 +29,8 @@ pub(super) struct Options {
     /// Run a throwaway cluster: use free ports and a temporary directory, and ignore TRIUNE_* variables
     #[arg(long)]
     free_ports: bool,
-    /// When ready, print the addresses as one line of JSON, with the variables of a command as keys
+    /// When ready, print the addresses as one line of JSON, with the variables of a command as keys. If stdout is a
+    /// pipe, stop when the parent process ends
     #[arg(long, conflicts_with = "command")]
     json: bool,
     /// Enable TLS on all ports, with certificates generated in the tls directory under --data-dir
@@ -39,7 +40,8 @@ pub(super) struct Options {
     #[arg(long)]
     show_settings: bool,
     /// Run this command against a throwaway cluster, and exit with its status. It gets the addresses in REDIS_URL,
-    /// KAFKA_BOOTSTRAP_SERVERS, ETCD_ENDPOINTS, ETCDCTL_ENDPOINTS, TRIUNE_ENDPOINTS and TRIUNE_CONSOLE_URL
+    /// REDIS_HOST, REDIS_PORT, KAFKA_BOOTSTRAP_SERVERS, ETCD_ENDPOINTS, ETCDCTL_ENDPOINTS, TRIUNE_ENDPOINTS and
+    /// TRIUNE_CONSOLE_URL. With --tls, TRIUNE_CACERT names the CA certificate
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
@@ -57,6 +59,10 @@ Examples:
 
 pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
     let Options { fresh, members, tls, show_settings, free_ports, json, copy, settings, command } = options;
+    // With `triune dev -- $UNSET`, a CI job would otherwise run until its timeout.
+    if command.is_empty() && std::env::args_os().next_back().is_some_and(|arg| arg == "--") {
+        return Err(ConfigError::NoCommand);
+    }
     let is_throwaway = free_ports || !command.is_empty();
     // The environment of a test may describe a real member, with its archive and its SQL sources.
     let mut layers = if is_throwaway { settings.layers_without_environment()? } else { settings.layers()? };

@@ -49,6 +49,9 @@ pub(crate) enum ConfigError {
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
     #[error("{key} ({origin}) applies only to `triune start`; `triune dev` configures its members itself")]
     NotInDev { key: &'static str, origin: Origin },
+    /// Name a command, or leave out the `--`.
+    #[error("a command must follow `--`, as in `triune dev -- pytest`")]
+    NoCommand,
     /// Leave it out, or run one member.
     #[error("{key} ({origin}) is the address of one member; add --members 1")]
     NeedsOneMember { key: &'static str, origin: Origin },

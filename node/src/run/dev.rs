@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::future::pending;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::os::unix::process::parent_id;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use rustix::fs::{FileType, fstat};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -37,6 +39,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// How long a dead member's tasks may take to be dropped.
 const DROP_TIMEOUT: Duration = Duration::from_secs(2);
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a member's thread reports.
 enum Report {
@@ -66,10 +69,13 @@ pub(crate) enum Greeting {
 /// Runs the cluster until a signal stops it, and returns the exit code. With `fill`, `dev` must be fresh.
 pub(crate) fn run(dev: &Dev, fill: Option<Fill>, greeting: Greeting) -> ExitCode {
     let stop_all = watch::Sender::new(false);
-    let _signals = match stop_on_signals(stop_all.clone()) {
+    let signals = match stop_on_signals(stop_all.clone()) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
+    if matches!(greeting, Greeting::Json) && is_stdout_piped() {
+        signals.spawn(stop_with_parent(parent_id(), stop_all.clone()));
+    }
     serve(dev, fill, &stop_all, &mut |members| match (greeting, members.first()) {
         (Greeting::Examples, Some(first)) => dev_examples::print(dev, first),
         (Greeting::Examples, None) => {}
@@ -113,6 +119,20 @@ fn stop_on_signals(stop_all: watch::Sender<bool>) -> io::Result<Runtime> {
         stop_all.send_replace(true);
     });
     Ok(runtime)
+}
+
+/// Whether a program reads the standard output. Node.js connects its children with sockets instead of pipes.
+fn is_stdout_piped() -> bool {
+    let kind = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    matches!(kind, Ok(FileType::Fifo | FileType::Socket))
+}
+
+/// Sets `stop_all` once the process `parent` has ended. A test runner that is killed cannot stop its fixture.
+async fn stop_with_parent(parent: u32, stop_all: watch::Sender<bool>) {
+    while parent_id() == parent {
+        tokio::time::sleep(PARENT_POLL_INTERVAL).await;
+    }
+    stop_all.send_replace(true);
 }
 
 /// Runs the cluster until all members have stopped. They stop on `stop_all`, which is also set if one cannot start.

@@ -27,6 +27,10 @@ pub(super) fn of(dev: &Dev, members: &[&Resolved]) -> BTreeMap<&'static str, Str
         ("TRIUNE_CONSOLE_URL", console(first).map(|addr| format!("{http}{addr}/")).unwrap_or_default()),
     ]);
     variables.retain(|_, value| !value.is_empty());
+    if let Some(port) = first.port(Listener::Redis) {
+        variables.insert("REDIS_HOST", port.advertise.host().to_owned());
+        variables.insert("REDIS_PORT", port.advertise.port().to_string());
+    }
 
     if let Some(tls) = tls {
         let root = Dev::dir_under(&dev.root, "");
@@ -51,7 +55,8 @@ pub(super) fn stale(dev: &Dev) -> Vec<String> {
     }
     let of_tools = options.into_iter().flat_map(|option| [format!("TRIUNE_{option}"), format!("ETCDCTL_{option}")]);
     // Otherwise a test would use a real server in place of a port that `--listeners` has closed.
-    let addresses = ["REDIS_URL", "KAFKA_BOOTSTRAP_SERVERS", "ETCD_ENDPOINTS", "TRIUNE_CONSOLE_URL"];
+    let addresses =
+        ["REDIS_URL", "REDIS_HOST", "REDIS_PORT", "KAFKA_BOOTSTRAP_SERVERS", "ETCD_ENDPOINTS", "TRIUNE_CONSOLE_URL"];
     of_tools.chain(addresses.map(str::to_owned)).collect()
 }
 

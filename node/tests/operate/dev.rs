@@ -113,16 +113,30 @@ fn concurrent_runs_print_their_own_open_ports_as_json() {
     let runs = std::thread::scope(|scope| [(); 3].map(|()| scope.spawn(start)).map(|run| run.join().unwrap()));
     let mut addrs = BTreeSet::new();
     for (mut child, line) in runs {
-        let variables: BTreeMap<String, String> = serde_json::from_str(&line).unwrap();
+        let mut variables: BTreeMap<String, String> = serde_json::from_str(&line).unwrap();
+        let [host, port] = ["REDIS_HOST", "REDIS_PORT"].map(|name| variables.remove(name).unwrap_or_default());
         let is_open = |value: &String| TcpStream::connect(value.trim_start_matches("redis://")).is_ok();
         let are_open = variables.values().all(is_open);
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         assert!(child.wait().unwrap().success());
         assert!(are_open && variables.keys().eq(["KAFKA_BOOTSTRAP_SERVERS", "REDIS_URL"]), "{line}");
+        assert_eq!(variables["REDIS_URL"], format!("redis://{host}:{port}"));
         addrs.extend(variables.into_values());
     }
     assert_eq!(addrs.len(), 6);
     assert!(tmp.is_empty());
+}
+
+#[test]
+fn a_member_that_prints_json_to_a_pipe_ends_with_its_parent() {
+    let tmp = Tmp::new();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#""$0" dev --free-ports --json & wait"#, env!("CARGO_BIN_EXE_triune")]).env("TMPDIR", &tmp.0);
+    let (mut parent, _) = first_line(&mut command);
+    assert!(!tmp.is_empty());
+    parent.kill().unwrap();
+    parent.wait().unwrap();
+    until("the member has deleted its data", || tmp.is_empty().then_some(()));
 }
 
 #[test]
@@ -133,6 +147,7 @@ fn contradicting_options_are_rejected() {
         ("--free-ports --port-offset=1", "node.port_offset (flag) cannot be used"),
         ("--fresh -- true", "'--fresh' cannot be used with"),
         ("--json -- true", "'--json' cannot be used with"),
+        ("--members=1 --", "a command must follow `--`"),
         ("pytest", "unexpected argument 'pytest'"),
         ("--listen-host=0.0.0.0", "TLS (--tls) and authentication (--root-password-file). Alternatively"),
         ("--kafka-advertise=localhost:1", "add --members 1"),

@@ -66,6 +66,8 @@ pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) ->
         // command to `spanning`, which makes such cursors, even if one group has all slots.
         _ if command.name == "scan" && !map.is_initial() => Err(CROSS_SLOT),
         _ if command.spans_slots() => map.sole_group().map(Some).ok_or(CROSS_SLOT),
+        // A script can use keys that it does not declare, so it runs where all keys are.
+        _ if command.runs_script() && map.sole_group().is_some() => Ok(map.sole_group()),
         [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
             Ok(parse_int(slot).map(|slot| map.group_of(slot as u16)))
         }

@@ -424,6 +424,19 @@ fn a_script_swaps_databases_only_if_its_group_has_all_slots() {
 
 #[test]
 #[cfg(feature = "lua")]
+fn a_script_without_declared_keys_runs_in_the_group_that_has_all_slots() {
+    for db in [0, 8] {
+        let (mut sim, conn) = start(db);
+        move_all(&mut sim, 1);
+        let script = "EVAL \"return redis.call('incr', 'undeclared')\" 0";
+        assert_eq!(sim.call(conn, script), ":1");
+        sim.call(conn, &format!("MULTI;{script};EXEC"));
+        assert_eq!(sim.call(conn, "INCR undeclared"), ":3");
+    }
+}
+
+#[test]
+#[cfg(feature = "lua")]
 fn a_script_does_not_join_a_round_that_began_before_its_slot_arrived() {
     let (mut sim, _) = start(8);
     let [early, late] = [(); 2].map(|()| sim.connect(1, Mode::Standalone));

@@ -77,7 +77,7 @@ pub fn routing(routing: &Routing) -> Request {
 /// That of the call at the group's leader, or one that says why the call has no response.
 pub fn txn_response(result: DurableResult) -> Result<Reply, RequestError> {
     match result {
-        DurableResult::Txn(result) => (*result).into(),
+        DurableResult::Txn(result) => result.into_result(),
         DurableResult::NotRun => Err(RetryReason::NoLeader.into()),
         DurableResult::Rejected(_) => Err(RequestError::NoLeader),
         _ => Err(RequestError::Unknown),

@@ -141,8 +141,9 @@ impl From<Result<Reply, RequestError>> for TxnResult {
     }
 }
 
-impl From<TxnResult> for Result<Reply, RequestError> {
-    fn from(TxnResult { succeeded, body }: TxnResult) -> Self {
+impl TxnResult {
+    pub(crate) fn into_result(self) -> Result<Reply, RequestError> {
+        let Self { succeeded, body } = self;
         let reply = Reply::of(match body {
             Some(ResultBody::Vote(vote)) => CacheReply::Vote(vote.into()),
             Some(ResultBody::Steps(Steps(steps))) => CacheReply::Txn(steps),
@@ -281,7 +282,7 @@ mod tests {
     use super::*;
 
     fn forwarded(result: Result<Reply, RequestError>) -> Result<Reply, RequestError> {
-        TxnResult::decode(&*TxnResult::from(result).encode_to_vec()).unwrap().into()
+        TxnResult::decode(&*TxnResult::from(result).encode_to_vec()).unwrap().into_result()
     }
 
     #[test]

@@ -90,7 +90,7 @@ pub(crate) fn run(dev: &Dev, fill: Option<Fill>, greeting: Greeting) -> ExitCode
 /// Runs the cluster for as long as a command runs, and returns the exit code of the command.
 ///
 /// Until the command starts, a signal simply ends this process, and `throwaway` cleans up as after `kill -9`.
-pub(crate) fn run_command(dev: &Dev, fill: Option<Fill>, argv: &[OsString], mut throwaway: Throwaway) -> ExitCode {
+pub(crate) fn run_command(dev: &Dev, fill: Option<Fill>, argv: &[OsString], throwaway: Throwaway) -> ExitCode {
     let (program, args) = argv.split_first().expect("the caller has a command");
     let mut command = dev_command::prepare(program, args);
     for name in dev_variables::stale(dev) {
@@ -100,7 +100,7 @@ pub(crate) fn run_command(dev: &Dev, fill: Option<Fill>, argv: &[OsString], mut 
     let mut result = None;
     let _reported = serve(dev, fill, &stop_all, &mut |members| {
         command.envs(dev_variables::of(dev, members));
-        result = Some(dev_command::run(&mut command, &mut throwaway));
+        result = Some(dev_command::run(&mut command, &throwaway));
         stop_all.send_replace(true);
     });
     drop(throwaway);

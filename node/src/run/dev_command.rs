@@ -10,12 +10,13 @@
 //!
 //! No signal stops the cluster while the command runs, so the command can use it to clean up.
 
-#![expect(unsafe_code, reason = "no safe function reads a signal's disposition, or sets a limit of a child only")]
+#![expect(unsafe_code, reason = "no safe function reads a signal's disposition, or runs code between fork and exec")]
 
 use std::ffi::{OsString, c_int};
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, Command, ExitCode, ExitStatus};
 
@@ -44,7 +45,7 @@ pub(super) fn prepare(program: &OsString, args: &[OsString]) -> Command {
 }
 
 /// Runs the command until it exits.
-pub(super) fn run(command: &mut Command, throwaway: &mut Throwaway) -> io::Result<ExitStatus> {
+pub(super) fn run(command: &mut Command, throwaway: &Throwaway) -> io::Result<ExitStatus> {
     // A signal that is ignored, as under `nohup`, stays ignored in the command only if it gets no handler here.
     let forwarded = FORWARDED.into_iter().filter(|signal| !is_ignored(*signal));
     let mut signals = SignalsInfo::<WithOrigin>::new(forwarded.chain([SIGCHLD]))?;
@@ -52,9 +53,10 @@ pub(super) fn run(command: &mut Command, throwaway: &mut Throwaway) -> io::Resul
     if !has_terminal {
         command.process_group(0);
     }
+    if let Some(pipe) = throwaway.janitor_pipe() {
+        register_with_janitor(command, pipe, if has_terminal { "" } else { "-" });
+    }
     let mut child = command.spawn()?;
-    let pid = child.id().cast_signed();
-    throwaway.kill_with_this_process(if has_terminal { pid } else { -pid });
 
     loop {
         if let Some(status) = child.try_wait()? {
@@ -73,6 +75,15 @@ pub(super) fn run(command: &mut Command, throwaway: &mut Throwaway) -> io::Resul
             }
         }
     }
+}
+
+/// Makes the child write its process ID after `sign`. If this process did, a kill right after the spawn would leave the
+/// command running.
+fn register_with_janitor(command: &mut Command, pipe: OwnedFd, sign: &'static str) {
+    let mut pipe = File::from(pipe);
+    let register = move || writeln!(pipe, "{sign}{}", std::process::id());
+    // SAFETY: the closure formats a number on the stack and makes system calls. It neither allocates nor locks.
+    unsafe { command.pre_exec(register) };
 }
 
 /// Returns the exit code that a shell would report for the command. After Ctrl-C, it ends this process instead.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
-use std::io::{self, Write as _};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
@@ -48,11 +49,10 @@ impl Throwaway {
         Ok(throwaway)
     }
 
-    /// Has `target` killed if this process is killed. As for `kill`, a negative number is a process group.
-    pub(super) fn kill_with_this_process(&mut self, target: i32) {
-        if let Some(pipe) = self.janitor.as_mut().and_then(|janitor| janitor.stdin.as_mut()) {
-            let _best_effort = pipe.write_all(format!("{target}\n").as_bytes());
-        }
+    /// Returns a pipe that takes one line with a process ID. That process is killed if this one is. As for `kill`, a
+    /// negative number is a process group.
+    pub(super) fn janitor_pipe(&self) -> Option<OwnedFd> {
+        self.janitor.as_ref()?.stdin.as_ref()?.as_fd().try_clone_to_owned().ok()
     }
 }
 

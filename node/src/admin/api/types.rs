@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 
-/// The paths. `docs/reference/admin-api.md` has the request and the response of each.
+/// The paths. `docs/reference/admin-api.md` lists them, with the bodies of their requests.
 pub(crate) mod path {
     pub(crate) const LOCATION: &str = "/api";
     pub(crate) const STATUS: &str = "/api/status";

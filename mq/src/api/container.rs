@@ -66,9 +66,12 @@ impl Container {
 
 /// Whether the client has connected without NAT or a proxy.
 fn is_direct(session: &Session<'_>) -> bool {
-    // The container can join a network at any time. Without this file, as on macOS, only loopback is direct.
-    let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    is_neighbor(&routes, session.remote, session.local)
+    // The container can join a network at any time, so each connection reads the routes again.
+    *session.is_direct.get_or_init(|| {
+        // Without this file, as on macOS, only loopback is direct.
+        let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+        is_neighbor(&routes, session.remote, session.local)
+    })
 }
 
 /// `routes` has the format of Linux's `/proc/net/route`.

@@ -13,7 +13,7 @@
 //!    expect.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -36,6 +36,8 @@ pub(super) struct Session<'a> {
     pub(super) remote: SocketAddr,
     /// The address that the connection arrived at.
     pub(super) local: SocketAddr,
+    /// Whether the client has connected without NAT or a proxy. `container.rs` sets it on first use.
+    pub(super) is_direct: OnceLock<bool>,
     pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
     /// Whether the client has identified itself as librdkafka in ApiVersions.
@@ -84,6 +86,7 @@ impl<'a> Session<'a> {
             address,
             remote: client.remote,
             local: client.local,
+            is_direct: OnceLock::new(),
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,

@@ -7,7 +7,7 @@ use crate::history::METER_WINDOW;
 use crate::markup::{Figure, Tone};
 use crate::problems::{ARCHIVE_AGE_MS_MAX, SOURCE_DELAY_MS_MAX};
 use crate::report::{Role, Source};
-use crate::text::{count, decimal, delay, duration};
+use crate::text::{count, counted, decimal, delay, duration};
 
 pub(crate) fn of_cluster(cluster: &Cluster) -> [Figure<'static>; 5] {
     [health(cluster), fault_tolerance(cluster), commits(cluster), source_lag(cluster), recovery_point(cluster)]
@@ -26,14 +26,14 @@ fn health(cluster: &Cluster) -> Figure<'static> {
     let (value, tone) = match (&cluster.leader, cluster.problems.len()) {
         (None, _) => ("No leader".into(), Tone::Bad),
         (_, 0) => ("Healthy".into(), Tone::Good),
-        (_, problems) => (counted(problems, "problem"), Tone::Bad),
+        (_, problems) => (counted(problems as u64, "problem"), Tone::Bad),
     };
     let running = cluster
         .members
         .iter()
         .filter(|member| !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown));
     let note = html! {
-        (running.count()) " of " (counted(cluster.members.len(), "member")) " running."
+        (running.count()) " of " (counted(cluster.members.len() as u64, "member")) " running."
         @if let Some(leader) = &cluster.leader { " The leader is " (leader) "." }
     };
     Figure { label: "Health", value, tone, note: Some(note) }
@@ -44,7 +44,7 @@ fn fault_tolerance(cluster: &Cluster) -> Figure<'static> {
         None => ("Unknown".into(), Tone::Warning),
         Some(it) if !it.stopped_groups.is_empty() => ("No quorum".into(), Tone::Bad),
         Some(it) if it.members == 0 => ("None".into(), Tone::Warning),
-        Some(it) => (counted(it.members, "member"), Tone::Plain),
+        Some(it) => (counted(it.members as u64, "member"), Tone::Plain),
     };
     let note = cluster.fault_tolerance.as_ref().map(|it| it.summary().render());
     Figure { label: "Fault tolerance", value, tone, note }
@@ -101,10 +101,6 @@ fn recovery_point(cluster: &Cluster) -> Figure<'static> {
         }
     };
     Figure { label: "Recovery point", value, tone, note: Some(note.render()) }
-}
-
-fn counted(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

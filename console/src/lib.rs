@@ -48,4 +48,4 @@ pub use groups::{Group, Groups, MemberLoad};
 pub use overview::overview_html;
 pub use report::{Event, Point, Problem, Role, Source};
 pub use requests::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
-pub use text::{size, utc};
+pub use text::{counted, size, utc};

@@ -14,6 +14,11 @@ pub(crate) fn count(number: impl Into<i128>) -> String {
     text
 }
 
+/// Formats a number with a noun that has a regular plural, as in `1 member` and `3 members`.
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Formats a byte count, as in `20 KiB`.
 pub fn size(bytes: u64) -> String {
     match bytes.checked_ilog2().unwrap_or(0) / 10 {

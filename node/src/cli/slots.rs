@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use triune_cache::{SLOTS, slot};
-use triune_console::{size, utc};
+use triune_console::{counted, size, utc};
 
 use super::admin::AdminClient;
 use super::client::Target;
@@ -200,10 +200,6 @@ fn describe_cross_slot(seen: &CrossSlotRequests) -> String {
         text += &format!(" These did not respond: {}.", seen.unreachable.join(", "));
     }
     text
-}
-
-fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn describe(slots: &Slots) -> String {

@@ -175,7 +175,7 @@ pub(crate) struct RecoverGroup {
     /// Must be true. It confirms that the data of the stopped voters is lost.
     #[serde(default)]
     pub(crate) force: bool,
-    /// Whether to continue with empty partitions if no voter is left.
+    /// Whether to continue without the group's records and cache keys if no voter is left.
     #[serde(default)]
     pub(crate) allow_empty: bool,
     /// The name of the member whose replica continues, if several are left.

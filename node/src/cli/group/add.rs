@@ -1,7 +1,7 @@
 //! `triune group add`: chooses a number of data groups, says what they will change, and adds them.
 //!
-//! A data group stores queue partitions on three members only, so the queue can grow with the members. Groups cannot be
-//! removed.
+//! A data group stores queue partitions and cache slots on three members only, so both stores can grow with the
+//! members. Groups cannot be removed.
 
 use std::collections::BTreeSet;
 

@@ -31,7 +31,7 @@ pub(super) enum Action {
         #[command(flatten)]
         target: Target,
     },
-    /// Add data groups, which store the records of new topics on three members each. This cannot be undone
+    /// Add data groups, which store new topics on three members each, and can hold cache slots. This cannot be undone
     Add(add::Options),
     /// Show or set the rate limit of replica moves, or pause rebalancing
     Throttle {

@@ -15,7 +15,7 @@ pub(in crate::cli) struct Options {
     /// Confirm that the data of the stopped voters is permanently lost
     #[arg(long, required = true)]
     force: bool,
-    /// If no voter survives, recover with empty partitions
+    /// If no voter survives, recover the group without its records and cache keys
     #[arg(long)]
     allow_empty: bool,
     /// Member to recover from, if a move left several replicas; the others are erased
@@ -33,7 +33,9 @@ pub(super) async fn run(Options { group, force, allow_empty, from, target }: Opt
     let mut text = if former_voters.contains(&survivor) {
         format!("group {group} continues from its replica on {survivor}; records that had not reached it are lost")
     } else {
-        format!("group {group} continues on {survivor}; its partitions are empty, unless it was being copied there")
+        format!(
+            "group {group} continues on {survivor}; its records and keys are lost, unless it was being copied there"
+        )
     };
     text += "\nopen Kafka transactions are aborted, and new voters are added automatically";
     let lost = Vec::from_iter(former_voters.into_iter().filter(|name| *name != survivor));

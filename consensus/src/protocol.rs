@@ -9,7 +9,7 @@ use std::fmt;
 use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
-use crate::{Config, Effects, Input, RecoverError, Recovered, View, Wire};
+use crate::{Config, ConfigChange, Effects, Input, RecoverError, Recovered, View, Wire};
 
 /// One replica of one group: a pure state machine.
 ///
@@ -54,6 +54,14 @@ pub trait Protocol: Sized + Clone {
     ///
     /// A transfer blocks proposals until its target has the whole log, so call this before choosing one.
     fn matched(&self, peer: NodeId) -> Option<Index>;
+
+    /// Whether this replica would accept `change` now, and would begin a new epoch once it is committed.
+    ///
+    /// Multi-Paxos does so for every change, because each configuration has its own ballots. An application that keeps
+    /// state for the length of an epoch can use this to end that state in an orderly way before it requests the change.
+    fn ends_epoch_with(&self, _change: &ConfigChange) -> bool {
+        false
+    }
 
     /// Returns the replica's current status.
     fn view(&self) -> View<Self::Detail>;

@@ -330,6 +330,7 @@ pub enum Output {
     /// effect before any later frame is sent, because that frame may start an election.
     Lease { group: GroupId, epoch: u64, until: Option<Nanos> },
     /// A transfer of the leadership waits until the data outside the log is copied to one of the `candidates`.
+    /// The only candidate is this member itself if a change of the configuration is about to begin a new term.
     HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
     /// The cluster's time is known, or has changed. It precedes every entry that this member stamps with it.
     Clock(ClusterClock),

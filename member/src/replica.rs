@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use triune_consensus::{BufferedReplica, Effect, Index, Input, Protocol, View, WireError};
+use triune_consensus::{BufferedReplica, ConfigChange, Effect, Index, Input, Protocol, View, WireError};
 use triune_transport::{FrameParts, LinkSession, Nanos, NodeId};
 
 /// The methods of [`BufferedReplica`] that a member uses, without the protocol's type.
@@ -39,6 +39,9 @@ pub(crate) trait Replica: Send {
 
     /// As [`Protocol::matched`].
     fn matched(&self, peer: NodeId) -> Option<Index>;
+
+    /// As [`Protocol::ends_epoch_with`].
+    fn ends_epoch_with(&self, change: &ConfigChange) -> bool;
 
     /// As [`BufferedReplica::view`], without the protocol's own part.
     fn view(&self) -> View<()>;
@@ -84,6 +87,10 @@ where
 
     fn matched(&self, peer: NodeId) -> Option<Index> {
         self.replica().matched(peer)
+    }
+
+    fn ends_epoch_with(&self, change: &ConfigChange) -> bool {
+        self.replica().ends_epoch_with(change)
     }
 
     fn view(&self) -> View<()> {

@@ -105,8 +105,8 @@ use crate::parts::{
     report_role, respond_to_step_down,
 };
 use crate::{
-    AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
-    Role, RoleChange, View,
+    AdminError, AdminId, AdminOp, Config, ConfigChange, Configuration, Effect, Effects, Input, Protocol, RecoverError,
+    Recovered, Role, RoleChange, View,
 };
 
 /// One Multi-Paxos replica.
@@ -330,6 +330,10 @@ impl Protocol for Paxos {
 
     fn matched(&self, peer: NodeId) -> Option<Index> {
         Some(self.peer(peer)?.matched)
+    }
+
+    fn ends_epoch_with(&self, change: &ConfigChange) -> bool {
+        self.next_config(change).is_ok()
     }
 
     fn view(&self) -> View<PaxosDetail> {

@@ -85,7 +85,7 @@ impl Paxos {
     }
 
     /// The configuration after `change`, if it may be made now.
-    fn next_config(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
+    pub(super) fn next_config(&self, change: &ConfigChange) -> Result<Configuration, AdminError> {
         let Some(lead) = self.lead.as_ref() else {
             return Err(AdminError::NotLeader { leader: self.leader });
         };

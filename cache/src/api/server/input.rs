@@ -34,7 +34,8 @@ pub enum Input {
     /// The group's log has invalidated these memory-class keys recently, perhaps under another owner.
     Marked(GroupId, Vec<MarkedKey>),
     /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
-    /// first, and respond with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends.
+    /// first, and respond with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends. If the
+    /// candidate is this member, it goes on leading in a new term.
     HandOver(GroupId, u64, Vec<NodeId>),
     /// This member is shutting down, so it accepts no further handover.
     Stopping,

@@ -12,6 +12,8 @@
 //!
 //! The successor keeps the values, as retained values, until it leads. A frozen owner never serves again: if the
 //! leadership transfer fails, it requests another.
+//!
+//! A member is its own successor if it is about to lead a new term. It then only freezes and drains.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -126,7 +128,7 @@ impl Transfers {
         }
 
         let successor = handover.candidates.first().copied();
-        let must_wait = handover.sender.is_none() && self.must_wait(router, group, now.since(handover.requested_at));
+        let must_wait = handover.sender.is_none() && self.must_wait(router, group, &handover);
         let reason_to_end = match successor {
             _ if must_wait => None,
             None => Some("no candidate is left"),
@@ -160,7 +162,7 @@ impl Transfers {
 
     /// Whether the handover must not begin yet, because values are in transit to or from this owner: in a slot
     /// migration, or from the previous owner. After `TIMEOUT` it begins anyway.
-    fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
+    fn must_wait(&self, router: &Router, group: GroupId, handover: &Handover) -> bool {
         let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
         let succession = &self.successions[group];
@@ -171,7 +173,10 @@ impl Transfers {
         // A new owner may still get the values of the previous one. `retry_at` is set if the log has rejected a step of
         // its start, and the handover does not wait for that.
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
-        waited < TIMEOUT && (is_importing || is_releasing || is_starting || transfer.owes_values)
+        // A migration can take minutes, and its values are safe if they stay on this member.
+        let keeps_values = handover.candidates.first() == Some(&router.settings.node);
+        let is_migrating = (is_importing || is_releasing || transfer.owes_values) && !keeps_values;
+        router.time.now.since(handover.requested_at) < TIMEOUT && (is_starting || is_migrating)
     }
 
     /// Starts the stream to `node`, or sends its next chunk. Freezes the owner once the stream has caught up.
@@ -182,6 +187,9 @@ impl Transfers {
         node: NodeId,
         sender: &mut Option<Sender>,
     ) -> Copying {
+        if node == router.settings.node {
+            return freeze_in_place(router, group);
+        }
         let has_caught_up = |sender: &Sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up;
         if sender.as_ref().is_some_and(has_caught_up) {
             router.with_owner(group, |owner, time| owner.freeze(time));
@@ -214,6 +222,16 @@ impl Transfers {
         self.transmit(router, sender);
         if sender.state == State::Complete { Copying::Complete } else { Copying::GoesOn }
     }
+}
+
+/// Freezes an owner whose member is its own successor. Scripts that have borrowed the values delay that, so call it again
+/// until the drain ends.
+fn freeze_in_place(router: &mut Router, group: GroupId) -> Copying {
+    if router.by_group[group].owner.as_ref().is_none_or(|owner| owner.transfer.stage == Stage::Starting) {
+        return Copying::NoValues;
+    }
+    router.with_owner(group, |owner, time| owner.freeze(time));
+    Copying::Complete
 }
 
 /// Whether this member owns the group, and the group has slots or takes part in a move. The other members have no links to

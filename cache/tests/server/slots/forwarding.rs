@@ -20,7 +20,7 @@ fn connect(sim: &mut Simulation, member: usize) -> Conn {
 }
 
 #[test]
-fn planned_changes_of_leader_lose_no_write_no_connection_and_no_notification() {
+fn planned_changes_of_term_lose_no_write_no_connection_and_no_notification() {
     for seed in 0..8 {
         let sim = &mut start(seed);
         let subscriber = connect(sim, 0);
@@ -30,8 +30,10 @@ fn planned_changes_of_leader_lose_no_write_no_connection_and_no_notification() {
         let mut counts = Vec::new();
         while sim.groups[GROUP].epoch < first_epoch + 8 {
             writers.iter().for_each(|conn| sim.send(*conn, "INCR a"));
-            if sim.rng.below(4) == 0 {
-                sim.hand_over(GROUP);
+            match sim.rng.below(8) {
+                0 => sim.hand_over(GROUP),
+                1 => sim.renew_term(GROUP),
+                _ => {}
             }
             counts.extend(writers.map(|conn| sim.reply(conn)));
         }

@@ -190,12 +190,20 @@ impl Simulation {
     }
 
     pub(super) fn hand_over(&mut self, group: usize) {
+        self.hand_over_to(group, &[1, 2]);
+    }
+
+    /// Begins a new term under the same leader, as a reconfiguration of Multi-Paxos does.
+    pub(super) fn renew_term(&mut self, group: usize) {
+        self.hand_over_to(group, &[0]);
+    }
+
+    /// The candidates are counted from the leader.
+    fn hand_over_to(&mut self, group: usize, candidates: &[usize]) {
         let Group { leader: Some(leader), epoch, is_handing_over: false, .. } = self.groups[group] else { return };
         self.groups[group].is_handing_over = true;
-        self.input(
-            leader,
-            Input::HandOver(GroupId(group as u32), epoch, vec![id((leader + 1) % 3), id((leader + 2) % 3)]),
-        );
+        let candidates = candidates.iter().map(|offset| id((leader + offset) % 3)).collect();
+        self.input(leader, Input::HandOver(GroupId(group as u32), epoch, candidates));
     }
 
     pub(super) fn prepare_save(&mut self, index: usize) -> bool {

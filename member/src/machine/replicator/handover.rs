@@ -9,6 +9,9 @@
 //! ```
 //! A leader that is to remove itself transfers its leadership instead. The successor then makes the change.
 //!
+//! With Multi-Paxos, any other change ends the term too, although this member goes on leading. It is then its own
+//! successor: the store copies nothing, but finishes what its clients have in flight.
+//!
 //! A fenced group has no handover. The copy waits for open transactions, which cannot end until the fence is lifted,
 //! and lifting it may need another leader.
 
@@ -47,7 +50,7 @@ impl Replicator {
         } else if candidates.is_empty() {
             self.input(turn, group, Input::Admin { id, op });
         } else {
-            tracing::debug!(%group, ?candidates, "handing over before a leadership transfer");
+            tracing::debug!(%group, ?candidates, "handing over before the term ends");
             slot.handover = Some((id, op));
             turn.output(Output::HandOver { group, epoch: slot.role.epoch.0, candidates });
         }
@@ -57,7 +60,7 @@ impl Replicator {
     pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
         let Some(slot) = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch) else { return };
         let Some((id, op)) = slot.handover.take() else { return };
-        if let Some(disk) = to {
+        if let Some(disk) = to.filter(|disk| *disk != self.node) {
             let config = slot.replica.view().config;
             let replica = slot.aliases.replicas_on(disk).into_iter().find(|replica| config.voters.contains(replica));
             // The replica rejects a successor that is no longer a voter.
@@ -69,7 +72,7 @@ impl Replicator {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
-            // No member accepted the data, so the change would go ahead without a transfer. But the attempt may have
+            // No other member has the data, so the change would go ahead without a transfer. But the handover may have
             // taken seconds, and a member that the change makes a voter can be gone by now. So it must still be the
             // next step.
             AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {
@@ -114,6 +117,7 @@ impl Replicator {
             {
                 None
             }
+            AdminOp::Change { change, .. } if slot.replica.ends_epoch_with(change) => return Some(vec![self.node]),
             _ => return None,
         };
         // A request without a `wanted` successor leaves the choice to this member. So does a shutdown, where any fit

@@ -42,11 +42,13 @@ struct Message {
     is_in_first_group: bool,
 }
 
+#[derive(Debug)]
 struct Connection {
     role: Role,
     unread: String,
 }
 
+#[derive(Debug)]
 enum Role {
     Publisher(usize),
     /// `missing` has the messages since the confirmation that have not arrived.
@@ -101,15 +103,15 @@ impl Listeners {
         }
     }
 
-    /// Whether the messages sent before `time` have their replies, and have reached all subscribers if acknowledged.
-    pub(super) fn has_delivered(&self, time: Nanos) -> bool {
+    /// A connection that still waits for a message sent before `time`: for its reply, or for the acknowledged message.
+    fn waiting(&self, time: Nanos) -> Option<(&Socket, &Connection)> {
         let is_due = |message: &Message| message.sent_at < time && message.acknowledged_at.is_some();
-        self.connections.values().all(|connection| match &connection.role {
-            Role::Publisher(number) => self.messages[*number].sent_at >= time,
+        self.connections.iter().find(|(_, connection)| match &connection.role {
+            Role::Publisher(number) => self.messages[*number].sent_at < time,
             Role::Subscriber { is_confirmed, missing } => {
-                *is_confirmed && !missing.iter().any(|it| is_due(&self.messages[*it]))
+                !is_confirmed || missing.iter().any(|it| is_due(&self.messages[*it]))
             }
-            Role::Other => true,
+            Role::Other => false,
         })
     }
 
@@ -163,7 +165,9 @@ impl Simulation {
     }
 
     pub(super) fn await_messages(&mut self) -> Result<(), String> {
-        self.expect("every message arrives", Nanos::from_secs(30), |w| Ok(w.listeners.has_delivered(w.phase_at)))
+        let has_delivered = |w: &mut Self| Ok(w.listeners.waiting(w.phase_at).is_none());
+        self.expect("every message arrives", Nanos::from_secs(30), has_delivered)
+            .map_err(|error| format!("{error}\nwaiting: {:?}", self.listeners.waiting(self.phase_at)))
     }
 
     fn transfer_with_subscribers(&mut self, all: &[usize]) -> Result<(), String> {

@@ -55,7 +55,7 @@ use crate::Splices;
 use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::Router;
 use crate::messages::{
-    Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Kind, Mode,
+    Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Kind, Mode, Status,
     ToClients, ToOwner, Topic,
 };
 use crate::model::acl::Users;
@@ -87,6 +87,12 @@ pub(crate) struct Clients {
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
     /// For each group that is between two owners, the last boundary of the one whose publications have all arrived.
     ended_owners: BTreeMap<GroupId, Boundary>,
+    /// The groups that have become active while this member had subscribers, until their owner's first boundary. The
+    /// value says whether the group has had slots meanwhile, and so may have published without knowing of them.
+    new_groups: BTreeMap<GroupId, bool>,
+    /// The groups that have lost all slots while this member had subscribers, each with the call of an empty read. Its reply
+    /// follows the group's last publication.
+    draining_groups: BTreeMap<GroupId, u64>,
     /// The data groups that this member did not follow at the last check.
     lost_groups: Vec<GroupId>,
     /// Whether the invalidations of all groups reached this member at the last check.
@@ -126,6 +132,8 @@ impl Clients {
             pause: None,
             subscribers: BTreeMap::new(),
             ended_owners: BTreeMap::new(),
+            new_groups: BTreeMap::new(),
+            draining_groups: BTreeMap::new(),
             lost_groups: Vec::new(),
             had_contact: true,
             untracked_at: now,
@@ -243,6 +251,11 @@ impl Clients {
             self.router.infer_release(reply.layout_version);
         }
         match message {
+            ToClients::Reply(reply) if self.draining_groups.get(&group) == Some(&reply.call) => {
+                if reply.status() != Status::NotRun {
+                    self.draining_groups.remove(&group);
+                }
+            }
             ToClients::Reply(reply) => self.with_caller(reply.call, |clients, conn| {
                 if conn.pending.group == group {
                     clients.complete_call(conn, reply);
@@ -295,6 +308,7 @@ impl Clients {
     /// Drops what belongs to a group that has become inactive.
     pub(crate) fn forget_group(&mut self, group: GroupId) {
         self.ended_owners.remove(&group);
+        self.new_groups.remove(&group);
         self.lost_groups.retain(|lost| *lost != group);
     }
 

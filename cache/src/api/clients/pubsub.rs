@@ -21,8 +21,8 @@ use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
 use crate::leader::owner::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
-    Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Kind, Publication, ToOwner, Topic, matching,
-    publications,
+    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Publication, ToOwner, Topic,
+    matching, publications,
 };
 use crate::model::keyspace;
 use crate::{EventClasses, Writer};
@@ -145,8 +145,46 @@ impl Clients {
         }
     }
 
+    /// Records that the subscribers so far are unknown to a group that has just become active.
+    pub(crate) fn on_group_activated(&mut self, group: GroupId) {
+        if !self.subscribers.is_empty() {
+            self.new_groups.insert(group, false);
+        }
+    }
+
+    /// Records which of those groups can publish by now. Call it for each new layout.
+    pub(crate) fn check_new_groups(&mut self) {
+        for (group, has_had_slots) in &mut self.new_groups {
+            *has_had_slots |= self.router.layout.map.slots_of(*group).count() > 0;
+        }
+    }
+
+    /// Starts to wait for the last publications of a group that has lost all slots. Its owner sends no `End`.
+    pub(crate) fn on_group_unused(&mut self, group: GroupId) {
+        if !self.subscribers.is_empty() {
+            let call = self.router.next_number();
+            self.draining_groups.insert(group, call);
+            // Unlike a barrier, a read needs the lease, so its reply also shows that no later owner has published.
+            let read = Job { call, action: Action::Read.into(), ..Job::default() };
+            self.router.send_to_owner(group, ToOwner::Job(read));
+        }
+    }
+
+    /// Closes the subscribers if the last publications of an unused group can no longer arrive.
+    pub(crate) fn end_drain(&mut self, group: GroupId) {
+        if self.draining_groups.contains_key(&group) {
+            self.on_publication_gap();
+        }
+    }
+
     /// Checks that the publications of one owner continue those of the previous one.
     pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
+        // The backlog of a group's first owner has all that the group has ever published.
+        let has_full_backlog = boundary.kind() == BoundaryKind::Start && boundary.owner_number == 1;
+        if self.new_groups.remove(&group) == Some(true) && !has_full_backlog {
+            self.on_publication_gap();
+        }
+
         let has_notifications = self.router.settings.keyspace_events != EventClasses::default();
         let follows = |end: Boundary| {
             end.owner_number + 1 == boundary.owner_number
@@ -172,6 +210,8 @@ impl Clients {
 
     /// Closes the subscribers, because a message from an owner or from the log may be lost.
     pub(crate) fn on_publication_gap(&mut self) {
+        self.new_groups.clear();
+        self.draining_groups.clear();
         self.close_subscribers(|name| !is_local(name));
     }
 

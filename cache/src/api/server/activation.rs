@@ -93,12 +93,19 @@ impl Server {
                 self.activate(*group);
             }
         }
+        self.clients.check_new_groups();
 
-        let router = &mut self.clients.router;
-        for group in router.groups().filter(|group| *group != FIRST_GROUP) {
-            let unused_since = &mut router.by_group[group].unused_since;
-            *unused_since = (!needed.contains(&group)).then(|| unused_since.unwrap_or(router.time.now));
+        let now = self.clients.router.time.now;
+        for group in self.clients.router.groups().filter(|group| *group != FIRST_GROUP) {
+            let unused_since = &mut self.clients.router.by_group[group].unused_since;
+            if needed.contains(&group) {
+                *unused_since = None;
+            } else if unused_since.is_none() {
+                *unused_since = Some(now);
+                self.clients.on_group_unused(group);
+            }
         }
+        let router = &mut self.clients.router;
         router.share_memory();
         let moving = router.layout.moving.map(|span| [router.layout.source(), span.group()]);
         for group in moving.into_iter().flatten().filter(|group| *group != FIRST_GROUP) {
@@ -116,10 +123,7 @@ impl Server {
         let state = &mut router.by_group[group];
         state.reached_at = router.time.now;
         let (leader, has_begun) = (state.leader, state.has_begun);
-        // This member has missed the start of the move, so the group may have published without knowing its subscribers.
-        if router.layout.map.slots_of(group).count() > 0 {
-            self.clients.on_publication_gap();
-        }
+        self.clients.on_group_activated(group);
         if let Some(leader) = leader {
             self.begin_term(group, leader, None);
         }

@@ -60,6 +60,7 @@ impl Server {
         match leader {
             // A follower that loses contact keeps its link, because the same owner may come back with the replies.
             None if state.owner.is_none() => return,
+            None if state.unused_since.is_some() => self.deactivate(group),
             None => self.end_term(group, "this member no longer leads"),
             Some(_) if is_same_term && leader == followed => {}
             Some(node) => {
@@ -250,7 +251,7 @@ impl Server {
     /// Stops this member's owner or link in the group, and retries its unanswered jobs.
     pub(super) fn end_term(&mut self, group: GroupId, reason: &str) {
         let state = &self.clients.router.by_group[group];
-        // A group without slots has nothing to publish.
+        // A group without slots has nothing more to publish.
         let had_owner = (state.owner.is_some() || state.uplink.is_some()) && state.unused_since.is_none();
         // The values are retained first, while the owner and its links still show which replies may be lost.
         self.transfers.end_succession(&mut self.clients.router, group);
@@ -263,6 +264,7 @@ impl Server {
         if had_owner {
             self.clients.on_owner_ended(group);
         }
+        self.clients.end_drain(group);
         self.clients.router.share_memory();
         self.clients.retry_jobs(group);
     }
@@ -281,6 +283,10 @@ impl Server {
     fn on_frame_from_member(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
         let Some((envelopes, is_new)) = self.clients.router.receive_from_member(group, from, frame) else { return };
         for message in envelopes.into_iter().filter_map(|envelope| envelope.to_owner) {
+            // A member must learn that this group has slots no later than it could have missed a job's publication.
+            if let ToOwner::Job(job) = &message {
+                self.clients.router.infer_release(job.layout_version);
+            }
             match message {
                 ToOwner::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
                 message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),

@@ -222,12 +222,15 @@ impl Router {
         }
     }
 
-    /// Handles the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
+    /// Handles the layout `version` of a reply or a job. If it shows that the source has released the moving
     /// slots, commands go to the target immediately. They need not wait until this member has applied the release too.
     pub(crate) fn infer_release(&mut self, version: u64) {
         // In the phase `Importing` the keys are being copied to the target. The next version is always the release.
         if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {
-            debug!(node = self.settings.node.0, version, "a reply shows that the source has released the moving slots");
+            debug!(
+                node = self.settings.node.0,
+                version, "a message shows that the source has released the moving slots"
+            );
             self.layout = self.layout.next();
             self.routing_updates += 1;
         }

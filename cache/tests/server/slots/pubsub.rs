@@ -1,10 +1,12 @@
 //! Subscribers across changes of owner.
 
-use triune_cache::testing::server::Settings;
+use triune_cache::testing::server::{Input, Settings};
 use triune_cache::{Classes, Mode};
+use triune_transport::{GroupId, Nanos};
 
+use super::move_all;
 use super::simulation::Simulation;
-use crate::cluster::Conn;
+use crate::cluster::{Conn, id};
 
 /// Member 0 is the owner, and each member has a subscriber.
 fn start(seed: u64) -> (Simulation, [Conn; 3]) {
@@ -73,4 +75,56 @@ fn a_subscriber_at_an_owner_that_was_cut_off_gets_what_it_has_missed_or_is_disco
         let expected = if blocker == "none" { "*3 $7 message $2 ch $1 x" } else { "CLOSED" };
         assert_eq!(sim.reply(subscriber), expected, "{blocker}");
     }
+}
+
+/// Lets the members drop their links to the groups without slots.
+fn retire_groups(sim: &mut Simulation) {
+    let since = sim.now;
+    sim.until(|sim| sim.now.since(since) > Nanos::from_secs(4));
+}
+
+#[test]
+fn spreading_and_gathering_the_slots_disconnects_nobody() {
+    for seed in crate::seeds(4) {
+        let (mut sim, subscribers) = start(seed);
+        for group in [1, 0, 1, 2, 0] {
+            move_all(&mut sim, group);
+            retire_groups(&mut sim);
+            assert_eq!(subscribers.map(|subscriber| sim.output(subscriber)), [""; 3], "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_subscriber_is_disconnected_if_a_group_gets_slots_before_its_member_has_found_the_leader() {
+    let (mut sim, [first, _, last]) = start(1);
+    // Only a group's first owner has a backlog of all publications, so the group gets its slots for the second time.
+    move_all(&mut sim, 1);
+    move_all(&mut sim, 0);
+    retire_groups(&mut sim);
+
+    let epoch = sim.groups[1].epoch;
+    sim.input(2, Input::Gossip(GroupId(1), None, epoch));
+    move_all(&mut sim, 1);
+    sim.input(2, Input::Gossip(GroupId(1), Some(id(1)), epoch));
+    assert_eq!(sim.reply(last), "CLOSED");
+    assert_eq!(sim.output(first), "");
+}
+
+#[test]
+fn a_subscriber_is_disconnected_if_its_member_misses_the_last_publications_of_a_group() {
+    let (mut sim, [first, _, last]) = start(1);
+    move_all(&mut sim, 1);
+    retire_groups(&mut sim);
+
+    // Member 2 gets no frames of the group's owner, but follows the logs.
+    sim.assign(0..=16383, 0);
+    let mut settled_at = None;
+    sim.until(|sim| {
+        sim.frames.retain(|(from, to, _)| (*from, *to) != (1, 2));
+        sim.is_settled() && sim.now.since(*settled_at.get_or_insert(sim.now)) > Nanos::from_millis(500)
+    });
+    sim.elect(1, 0);
+    assert_eq!(sim.reply(last), "CLOSED");
+    assert_eq!(sim.output(first), "");
 }

@@ -311,8 +311,13 @@ impl Reply {
 
     /// The reply to command number `index`.
     pub(crate) fn part(&self, index: usize) -> Option<&[u8]> {
-        let start = if index == 0 { 0 } else { *self.ends.get(index - 1)? };
-        self.bytes.get(start as usize..*self.ends.get(index)? as usize)
+        self.bytes.get(self.start_of(index)..*self.ends.get(index)? as usize)
+    }
+
+    /// Where [`Self::part`] begins in `bytes`. It is never beyond their end.
+    pub(crate) fn start_of(&self, index: usize) -> usize {
+        let end = index.checked_sub(1).and_then(|before| self.ends.get(before));
+        end.map_or(0, |end| self.bytes.len().min(*end as usize))
     }
 }
 

@@ -11,6 +11,7 @@
 //! 2. An error means that the command has not run. If a write may have run, the connection is closed instead.
 
 use std::mem;
+use std::ops::Range;
 
 use bytes::Buf as _;
 use triune_transport::{GroupId, Nanos};
@@ -449,20 +450,20 @@ impl Clients {
 
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
     fn reply_to_pipeline(&mut self, conn: &mut Connection, pipeline: SentPipeline, reply: &Reply) {
-        let SentPipeline { mut sizes, slow_commands, has_fills, splices } = pipeline;
+        let SentPipeline { mut ranges, slow_commands, has_fills, splices } = pipeline;
         let limit = conn.batch_limit;
-        conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
+        conn.batch_limit = limit.after(ranges.len(), reply.ends.len());
         let rejection = (reply.status() == Status::Rejected).then(|| ErrorCode::of(&reply.bytes));
         // A long batch may be rejected for its size, where the member has space for a short one. That is tried next.
         if rejection.is_some_and(|code| code != ErrorCode::Loading) && limit != BatchLimit::SHORT {
-            let is_long = sizes.iter().sum::<usize>() > BatchLimit::SHORT.bytes();
-            if is_long && sizes.len() > 1 {
+            let is_long = ranges.iter().map(Range::len).sum::<usize>() > BatchLimit::SHORT.bytes();
+            if is_long && ranges.len() > 1 {
                 return;
             }
         }
         // A full disk rejects the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own. Misses of `FILL.GET` would only fail again, one by one.
-        if rejection == Some(ErrorCode::Misconf) && sizes.len() > 1 && !has_fills {
+        if rejection == Some(ErrorCode::Misconf) && ranges.len() > 1 && !has_fills {
             conn.pending.needs_own_batch = true;
             return;
         }
@@ -473,24 +474,32 @@ impl Clients {
         let start = conn.output.len();
         let earlier_output_bytes = conn.output_bytes();
         if reply.status() == Status::Rejected {
-            for _ in &sizes {
+            for _ in &ranges {
                 conn.reply().error(&reply.bytes);
             }
         } else if reply.ends.is_empty() {
             // The owner runs another version and does not know the command. Sending it again would never end.
             return self.close_in_doubt(conn);
         } else {
-            sizes.truncate(reply.ends.len());
+            ranges.truncate(reply.ends.len());
             conn.output.extend_from_slice(&reply.bytes);
             conn.splices.append(start, splices);
         }
 
-        self.record_pipeline(conn, sizes.len(), slow_commands, reply);
-        let input_bytes: usize = sizes.iter().sum();
+        self.record_pipeline(conn, &ranges, slow_commands, reply);
+        let input_bytes: usize = ranges.iter().map(Range::len).sum();
         self.end_batch(conn, self.router.time.now, input_bytes + conn.output_bytes() - earlier_output_bytes);
+        self.counters.commands += ranges.len() as u64;
+
+        // The commands behind the first gap have run before their turn.
+        let in_turn = ranges.chunk_by(|before, after| before.end == after.start).next().unwrap_or_default();
+        let error_bytes = rejection.map(|_| (conn.output.len() - start) / ranges.len());
+        for (index, range) in ranges.iter().enumerate().skip(in_turn.len()).rev() {
+            let offset = error_bytes.map_or_else(|| reply.start_of(index), |bytes| index * bytes);
+            conn.hold_reply(conn.input.len() - range.start, range.len(), start + offset);
+        }
         conn.apply_reply_mode(start);
-        conn.input.advance(input_bytes);
-        self.counters.commands += sizes.len() as u64;
+        conn.input.advance(in_turn.last().map_or(0, |last| last.end));
         self.finish_command(conn);
     }
 }

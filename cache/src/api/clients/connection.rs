@@ -12,6 +12,7 @@ use super::ANONYMOUS_BYTES_MAX;
 use super::batch_limit::BatchLimit;
 use super::login::Login;
 use super::progress::{PendingCommand, Progress, UnknownWrites};
+use super::reordering::EarlyReplies;
 use crate::messages::{Client, ClientKind, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
@@ -37,6 +38,8 @@ pub(crate) struct Connection {
     pub(super) input: BytesMut,
     /// The size of the allocation, which `BytesMut` does not expose once it has advanced.
     pub(super) input_capacity: usize,
+    /// The size of all input so far, whether it is processed or not.
+    pub(super) received_bytes: u64,
     /// Whether the client has closed its side.
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
@@ -45,6 +48,7 @@ pub(crate) struct Connection {
     pub(super) unknown_writes: UnknownWrites,
     /// The limit on the next batch of the durable class.
     pub(super) batch_limit: BatchLimit,
+    pub(super) early_replies: EarlyReplies,
     pub(super) output: Vec<u8>,
     /// The large strings that `output` leaves out. They count as its memory, because they can outlive their keys.
     pub(super) splices: Splices,
@@ -133,12 +137,14 @@ impl Connection {
             needed_at: now,
             input: BytesMut::new(),
             input_capacity: 0,
+            received_bytes: 0,
             input_ended: false,
             parser: Parser::default(),
             progress: Progress::Ready,
             pending: PendingCommand::default(),
             unknown_writes: UnknownWrites::default(),
             batch_limit: BatchLimit::LONG,
+            early_replies: EarlyReplies::default(),
             output: Vec::new(),
             splices: Splices::default(),
             unsent_bytes: 0,

@@ -6,11 +6,12 @@
 //!   output buffer, and the lease is checked once more at the end.
 //! - **As one batch**, which goes to the owner or through the log. The connection waits, and its commands stay in the
 //!   input until they have their replies. See `calls`, and `batch_limit` for its size. `transactions` makes one batch
-//!   of several `MULTI` blocks.
+//!   of several `MULTI` blocks, and `reordering` one of commands that are not consecutive.
 //!
 //! Commands that concern only the connection or the server run in `commands/`.
 
-use std::mem;
+use std::ops::Range;
+use std::{iter, mem};
 
 use bytes::Buf as _;
 use triune_transport::{GroupId, Nanos};
@@ -22,6 +23,7 @@ use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, Sent, SentPipeline, Stage, Stop};
+use super::reordering::is_reorderable;
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
@@ -48,6 +50,10 @@ impl Clients {
             if conn.output_bytes() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
                 conn.flow = Flow::Resume;
                 break;
+            }
+            if let Some(consumed) = conn.write_early_reply(input.len()) {
+                input.advance(consumed);
+                continue;
             }
 
             conn.pending.overdue |= overdue;
@@ -102,6 +108,7 @@ impl Clients {
             || conn.reply_mode != ReplyMode::On
             || conn.tracker.is_some()
             || conn.no_touch
+            || !conn.early_replies.is_empty()
             || conn.is_resp2_subscriber();
         conn.class() == Class::Memory && !is_restricted && !has_special_mode
     }
@@ -177,7 +184,8 @@ impl Clients {
         // term ends first.
         *parser = Parser::default();
         conn.pending.stage = Stage::Recorded;
-        conn.pending.kind = CommandKind::Pipeline(SentPipeline { sizes: vec![consumed], ..SentPipeline::default() });
+        let ranges = iter::once(0..consumed).collect();
+        conn.pending.kind = CommandKind::Pipeline(SentPipeline { ranges, ..SentPipeline::default() });
         conn.pending.group = group;
 
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: 0 }));
@@ -281,8 +289,7 @@ impl Clients {
             self.counters.near_hits += 1;
             return Ok(());
         }
-        let (own_input, later_input) = input.split_at(size);
-        self.send_pipeline(conn, class, PipelineHead { command, args, own_input }, later_input)
+        self.send_pipeline(conn, class, PipelineHead { command, args, size }, input)
     }
 
     /// Sends the command to its owner or its log, together with the following ones that have the same destination.
@@ -291,11 +298,12 @@ impl Clients {
         conn: &mut Connection,
         class: Class,
         head: PipelineHead<'_>,
-        later_input: &[u8],
+        input: &[u8],
     ) -> Result<(), Stop> {
-        let PipelineHead { command, args, own_input } = head;
+        let PipelineHead { command, args, size } = head;
         let mut pipeline = Pipeline::default();
-        pipeline.push(command, args, own_input);
+        pipeline.push(command, args, input.split_at(size).0);
+        let mut ranges = Vec::from_iter(iter::once(0..size));
         if command.may_block(args) {
             conn.pending.blocking.get_or_insert_default();
         }
@@ -314,13 +322,13 @@ impl Clients {
                 self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
                 self.router.await_keys(conn.pending.group, true);
             }
-        } else if !later_input.is_empty() && self.may_extend_pipeline(conn, conn.pending.group) {
+        } else if size < input.len() && self.may_extend_pipeline(conn, conn.pending.group) {
             let is_for_log = class == Class::Durable && !pipeline.has_scripts;
             let limit = if is_for_log { self.durable_batch_limit(conn) } else { BatchLimit::SHORT };
-            pipeline.extend(&self.router.layout.map, conn, class, later_input, limit);
+            pipeline.extend(&self.router.layout.map, conn, class, input, limit, &mut ranges);
         }
         conn.pending.kind = CommandKind::Pipeline(SentPipeline {
-            sizes: mem::take(&mut pipeline.sizes),
+            ranges,
             slow_commands: pipeline.slow_commands,
             has_fills: pipeline.has_fills,
             ..SentPipeline::default()
@@ -451,8 +459,8 @@ impl Clients {
 struct PipelineHead<'a> {
     command: &'a Command,
     args: &'a [&'a [u8]],
-    /// Its bytes in the connection's input.
-    own_input: &'a [u8],
+    /// Its size in the connection's input.
+    size: usize,
 }
 
 /// Commands that travel in one batch.
@@ -460,8 +468,8 @@ struct PipelineHead<'a> {
 pub(super) struct Pipeline {
     /// The requests, in RESP.
     pub(super) commands: Vec<u8>,
-    /// Each command's size in the connection's input.
-    sizes: Vec<usize>,
+    /// The number of commands.
+    len: usize,
     /// The number of commands that can take long.
     slow_commands: usize,
     /// The value for [`Batch::flags`].
@@ -482,7 +490,7 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     pub(super) fn len(&self) -> usize {
-        self.sizes.len()
+        self.len
     }
 
     /// The number of commands without an effect.
@@ -498,7 +506,7 @@ impl Pipeline {
         } else {
             encode_request(args, &mut self.commands);
         }
-        self.sizes.push(input.len());
+        self.len += 1;
         self.slow_commands += usize::from(!command.is_quick());
         self.flags |= Batch::flags_of(command);
         self.writes += usize::from(has_effect(command));
@@ -511,7 +519,7 @@ impl Pipeline {
     /// Adds the commands of `other`. Neither has scripts.
     pub(super) fn append(&mut self, other: Self) {
         self.commands.extend(other.commands);
-        self.sizes.extend(other.sizes);
+        self.len += other.len;
         self.slow_commands += other.slow_commands;
         self.flags |= other.flags;
         self.writes += other.writes;
@@ -520,27 +528,54 @@ impl Pipeline {
         self.has_fills |= other.has_fills;
     }
 
-    fn has_capacity_for(&self, command: &Command, limit: BatchLimit) -> bool {
+    /// Whether the command fits, and may share a batch for `group` with the others.
+    fn admits(&self, command: &Command, group: GroupId, limit: BatchLimit) -> bool {
         let writes = self.writes + usize::from(has_effect(command));
-        limit.admits(writes, self.len() + 1 - writes)
-    }
-
-    /// Adds the commands at the start of `input` for as long as they go to the same class and group, and fit.
-    fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8], limit: BatchLimit) {
-        let mut parser = Parser::default();
-        let mut rest = input.get(..limit.bytes().saturating_sub(self.commands.len())).unwrap_or(input);
-        while let Ok(Some(request)) = parser.parse(rest)
-            && let Some(command) = batchable(conn, class, &request)
-            && self.has_capacity_for(command, limit)
-            && locate(map, command, &request) == Ok(conn.pending.group)
+        limit.admits(writes, self.len + 1 - writes)
             && command.is_scripting() == self.has_scripts
             && command.acquires_fill() == self.has_fills
             // Function libraries are stored in group 0.
-            && (conn.pending.group == FIRST_GROUP || !command.changes_functions())
-        {
-            let (own, later) = rest.split_at(request.consumed);
-            self.push(command, &request, own);
-            rest = later;
+            && (group == FIRST_GROUP || !command.changes_functions())
+    }
+
+    /// Adds the next commands of `input` for as long as they go to the same class and group, and fit. Where `reordering`
+    /// allows, it skips those of other groups. `ranges` has the place of each command in `input`.
+    fn extend(
+        &mut self,
+        map: &SlotMap,
+        conn: &Connection,
+        class: Class,
+        input: &[u8],
+        limit: BatchLimit,
+        ranges: &mut Vec<Range<usize>>,
+    ) {
+        let may_skip = conn.may_reorder(class) && !self.has_scripts;
+        let mut has_skipped = false;
+        let mut parser = Parser::default();
+        let window = input.get(..limit.bytes()).unwrap_or(input);
+        let mut at = ranges.last().map_or(0, |last| last.end);
+        loop {
+            while let Some(size) = conn.early_command_bytes(input.len() - at) {
+                has_skipped = true;
+                at += size;
+            }
+            let rest = window.get(at..).unwrap_or_default();
+            let Ok(Some(request)) = parser.parse(rest) else { return };
+            let Some(command) = batchable(conn, class, &request) else { return };
+            let is_in_group = locate(map, command, &request) == Ok(conn.pending.group);
+            has_skipped |= !is_in_group;
+            if has_skipped && !(may_skip && is_reorderable(command, &request)) {
+                return;
+            }
+
+            if is_in_group {
+                if !self.admits(command, conn.pending.group, limit) {
+                    return;
+                }
+                self.push(command, &request, rest.split_at(request.consumed).0);
+                ranges.push(at..at + request.consumed);
+            }
+            at += request.consumed;
         }
     }
 }

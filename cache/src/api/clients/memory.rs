@@ -19,6 +19,7 @@ use bytes::BytesMut;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Progress;
+use super::reordering::EarlyReplies;
 use crate::leader::owner::Owner;
 use crate::leader::router::EVICTED_PART;
 use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
@@ -113,7 +114,7 @@ impl Connection {
         let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
         let output =
             self.output.capacity() + self.splices.bytes() + self.pending.messages.capacity() + self.unsent_bytes;
-        input + copy + output + queued + watches + self.subscriptions.bytes
+        input + copy + output + self.early_replies.bytes() + queued + watches + self.subscriptions.bytes
     }
 
     /// Frees the consumed part of the input buffer.
@@ -133,6 +134,7 @@ impl Connection {
         self.input.clear();
         self.trim_input();
         self.unwatch();
+        self.early_replies = EarlyReplies::default();
         self.output = Vec::new();
         self.splices = Splices::default();
         self.unsent_bytes = 0;

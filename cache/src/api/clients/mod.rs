@@ -31,6 +31,7 @@ mod near_cache;
 mod parameters;
 mod progress;
 mod pubsub;
+mod reordering;
 mod route;
 mod scripts;
 mod tracking;
@@ -182,6 +183,7 @@ impl Clients {
                 }
                 conn.active_at = now;
                 conn.input.extend_from_slice(bytes);
+                conn.received_bytes += bytes.len() as u64;
                 conn.input_capacity = conn.input_capacity.max(conn.input.capacity());
                 clients.dispatch(clock, conn);
             }

@@ -8,6 +8,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use triune_member::Stages;
@@ -116,8 +117,8 @@ pub(crate) enum CommandKind {
 /// The commands of a pipeline in flight.
 #[derive(Debug, Default)]
 pub(crate) struct SentPipeline {
-    /// Each command's size in the connection's input.
-    pub(super) sizes: Vec<usize>,
+    /// Where each command is in the connection's input. The first is at the start, and `reordering` can leave gaps.
+    pub(super) ranges: Vec<Range<usize>>,
     /// The number of commands that can take long.
     pub(super) slow_commands: usize,
     /// Whether the commands are `FILL.GET`.
@@ -271,10 +272,10 @@ impl PendingCommand {
         !self.gathered.replies.is_empty() || matches!(self.kind, CommandKind::Users(_)) || self.withholds_output
     }
 
-    /// The size of the input that the reply to the call will answer. O(commands).
+    /// The size of the input up to the last command that the reply to the call will answer. O(transactions).
     pub(super) fn sent_input_bytes(&self) -> usize {
         match &self.kind {
-            CommandKind::Pipeline(pipeline) => pipeline.sizes.iter().sum(),
+            CommandKind::Pipeline(pipeline) => pipeline.ranges.last().map_or(0, |last| last.end),
             CommandKind::Transactions(units) => units.iter().map(|unit| unit.input_bytes).sum(),
             CommandKind::Single | CommandKind::Commit { .. } | CommandKind::Users(_) => 0,
         }
@@ -282,7 +283,7 @@ impl PendingCommand {
 
     /// The number of commands in a [`CommandKind::Pipeline`], and 0 for other kinds.
     pub(super) fn pipeline_len(&self) -> usize {
-        if let CommandKind::Pipeline(pipeline) = &self.kind { pipeline.sizes.len() } else { 0 }
+        if let CommandKind::Pipeline(pipeline) = &self.kind { pipeline.ranges.len() } else { 0 }
     }
 
     pub(super) fn is_commit(&self) -> bool {

@@ -2,6 +2,7 @@
 
 mod classes;
 mod forwarding;
+mod pipelines;
 mod pubsub;
 mod seeds;
 mod simulation;

@@ -166,6 +166,13 @@ impl Simulation {
         replicas.map(|replica| &replica.durable.ownership().layout).max_by_key(|layout| layout.version).unwrap()
     }
 
+    /// The number of writes of clients in all logs.
+    pub(super) fn write_count(&self) -> usize {
+        let is_write = |request: &DurableRequest| matches!(request, DurableRequest::Write(_));
+        let entries = self.groups.iter().flat_map(|group| &group.log);
+        entries.filter(|(entry, _)| matches!(entry, Entry::Request { request, .. } if is_write(request))).count()
+    }
+
     /// Whether all replicas of the group have the slot.
     pub(super) fn has_slot(&self, group: usize, slot: u16) -> bool {
         let mut layouts = self.members.iter().map(|member| &member.replicas[group].durable.ownership().layout);
@@ -261,7 +268,11 @@ impl Simulation {
     /// Returns the output with spaces for line ends, or `CLOSED`.
     pub(super) fn output(&mut self, conn: Conn) -> String {
         let mut bytes = Vec::new();
-        match self.members[conn.0].server.take_output(conn.1, &mut bytes) {
+        let flow = self.members[conn.0].server.take_output(conn.1, &mut bytes);
+        if flow == Flow::Resume {
+            self.drive(conn.0, |server, clock| server.receive(clock, conn.1, &[]));
+        }
+        match flow {
             Flow::Finish | Flow::Abort => "CLOSED".into(),
             _ => String::from_utf8_lossy(&bytes).replace("\r\n", " ").trim_end().into(),
         }

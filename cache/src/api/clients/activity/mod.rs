@@ -17,6 +17,7 @@ mod slowlog;
 mod statistics;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use triune_member::Stages;
 use triune_transport::Nanos;
@@ -117,8 +118,14 @@ impl Clients {
         }
     }
 
-    /// Records the first `count` commands of the input. The commands that can be slow share the time of their batch.
-    pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, slow_commands: usize, reply: &Reply) {
+    /// Records the commands at these `ranges` of the input. The commands that can be slow share the time of their batch.
+    pub(super) fn record_pipeline(
+        &mut self,
+        conn: &Connection,
+        ranges: &[Range<usize>],
+        slow_commands: usize,
+        reply: &Reply,
+    ) {
         let pending = &conn.pending;
         if matches!(pending.stage, Stage::Recorded) {
             return;
@@ -126,9 +133,9 @@ impl Clients {
         let total =
             pending.started_at.filter(|_| !pending.is_blocking()).map_or(0, |at| self.router.time.now.since(at).0);
         let mut parser = Parser::default();
-        let mut rest = &*conn.input;
-        for index in 0..count {
-            let Ok(Some(args)) = parser.parse(rest) else { return };
+        let count = ranges.len();
+        for (index, range) in ranges.iter().enumerate() {
+            let Ok(Some(args)) = parser.parse(conn.input.split_at(range.start).1) else { return };
             let Ok(command) = Command::lookup(&args) else { return };
             let duration = Nanos(match slow_commands.min(count) {
                 0 => total / count as u64,
@@ -138,7 +145,6 @@ impl Clients {
             let rejection = (reply.status() == Status::Rejected).then_some(&*reply.bytes);
             let error = rejection.or_else(|| error_at(reply.part(index)?, 0));
             self.record(conn, CompletedCommand { command, args: &args, error, duration, in_multi: false });
-            rest = rest.split_at(args.consumed).1;
         }
     }
 

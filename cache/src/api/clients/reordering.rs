@@ -1,0 +1,88 @@
+//! Lets the pipeline of a cluster client take one round through the log for each group.
+//!
+//! A cluster client sends a member all commands for that member's slots, and those alternate between the groups that it
+//! leads. In their own order, nearly each would need a batch of its own. So a batch also takes the later commands for its
+//! group. Their replies wait in [`EarlyReplies`] until the commands before them are answered.
+//!
+//! ```text
+//! input     a1  b1  a2  c1  b2  a3
+//! batches   a1 a2 a3 │ b1 b2 │ c1
+//! output    a1       │ b1 a2 │ c1 b2 a3
+//! ```
+//! 1. Replies keep the order of the commands.
+//! 2. Commands on one slot run in order. A cluster client cannot expect more, because other slots may be on other nodes.
+//! 3. Only commands on keys pass each other. Nothing passes a script, `MULTI`, `DBSIZE` or the like.
+//! 4. The plain port reorders nothing, because its clients expect one server.
+
+use std::collections::BTreeMap;
+
+use super::connection::Connection;
+use super::route::slot_of;
+use crate::messages::Mode;
+use crate::{Class, Command};
+
+/// The replies to the commands that have run before their turn. There is at most one batch of each group.
+#[derive(Debug, Default)]
+pub(crate) struct EarlyReplies {
+    /// By the offset of the command in all that the client has sent.
+    by_position: BTreeMap<u64, EarlyReply>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct EarlyReply {
+    /// The size of the command in the input.
+    input_bytes: usize,
+    bytes: Vec<u8>,
+}
+
+impl EarlyReplies {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_position.is_empty()
+    }
+
+    /// An estimate of their memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes + self.by_position.len() * size_of::<(u64, EarlyReply)>()
+    }
+}
+
+// A command is identified by `unread_bytes`: the size of the input from its start on.
+impl Connection {
+    /// Whether the commands of this class may run out of order.
+    pub(super) fn may_reorder(&self, class: Class) -> bool {
+        // A tracking client would cache a delayed reply although it has got the invalidation of its key.
+        self.client.mode == Mode::Cluster && class == Class::Durable && self.tracker.is_none()
+    }
+
+    /// Moves the output from the offset `start` on aside, as the reply to a command of `input_bytes`.
+    pub(super) fn hold_reply(&mut self, unread_bytes: usize, input_bytes: usize, start: usize) {
+        let bytes = self.split_output(start);
+        self.early_replies.bytes += bytes.len();
+        self.early_replies.by_position.insert(self.position(unread_bytes), EarlyReply { input_bytes, bytes });
+    }
+
+    /// The size of the command, if it has already run.
+    pub(super) fn early_command_bytes(&self, unread_bytes: usize) -> Option<usize> {
+        self.early_replies.by_position.get(&self.position(unread_bytes)).map(|reply| reply.input_bytes)
+    }
+
+    /// Writes the reply to the command if it has already run, and returns the size of the command.
+    #[inline]
+    pub(super) fn write_early_reply(&mut self, unread_bytes: usize) -> Option<usize> {
+        let position = self.position(unread_bytes);
+        let reply = self.early_replies.by_position.first_entry().filter(|first| *first.key() == position)?.remove();
+        self.early_replies.bytes -= reply.bytes.len();
+        self.output.extend_from_slice(&reply.bytes);
+        Some(reply.input_bytes)
+    }
+
+    fn position(&self, unread_bytes: usize) -> u64 {
+        self.received_bytes - unread_bytes as u64
+    }
+}
+
+/// Whether the command may pass, and be passed by, such a command of another group.
+pub(super) fn is_reorderable(command: &Command, args: &[&[u8]]) -> bool {
+    command.is_data() && matches!(slot_of(command, args), Ok(Some(_)))
+}

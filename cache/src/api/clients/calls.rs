@@ -496,7 +496,7 @@ impl Clients {
         let error_bytes = rejection.map(|_| (conn.output.len() - start) / ranges.len());
         for (index, range) in ranges.iter().enumerate().skip(in_turn.len()).rev() {
             let offset = error_bytes.map_or_else(|| reply.start_of(index), |bytes| index * bytes);
-            conn.hold_reply(conn.input.len() - range.start, range.len(), start + offset);
+            conn.hold_reply(range, start + offset);
         }
         conn.apply_reply_mode(start);
         conn.input.advance(in_turn.last().map_or(0, |last| last.end));

@@ -184,7 +184,7 @@ impl Clients {
         // term ends first.
         *parser = Parser::default();
         conn.pending.stage = Stage::Recorded;
-        let ranges = iter::once(0..consumed).collect();
+        let ranges = Vec::from_iter(iter::once(0..consumed));
         conn.pending.kind = CommandKind::Pipeline(SentPipeline { ranges, ..SentPipeline::default() });
         conn.pending.group = group;
 

@@ -15,11 +15,12 @@
 //! 4. The plain port reorders nothing, because its clients expect one server.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::connection::Connection;
 use super::route::slot_of;
 use crate::messages::Mode;
-use crate::{Class, Command};
+use crate::{Class, Command, Splices};
 
 /// The replies to the commands that have run before their turn. There is at most one batch of each group.
 #[derive(Debug, Default)]
@@ -34,6 +35,7 @@ struct EarlyReply {
     /// The size of the command in the input.
     input_bytes: usize,
     bytes: Vec<u8>,
+    splices: Splices,
 }
 
 impl EarlyReplies {
@@ -55,11 +57,13 @@ impl Connection {
         self.client.mode == Mode::Cluster && class == Class::Durable && self.tracker.is_none()
     }
 
-    /// Moves the output from the offset `start` on aside, as the reply to a command of `input_bytes`.
-    pub(super) fn hold_reply(&mut self, unread_bytes: usize, input_bytes: usize, start: usize) {
-        let bytes = self.split_output(start);
-        self.early_replies.bytes += bytes.len();
-        self.early_replies.by_position.insert(self.position(unread_bytes), EarlyReply { input_bytes, bytes });
+    /// Moves the output from the offset `start` on aside, as the reply to the `command` in the input.
+    pub(super) fn hold_reply(&mut self, command: &Range<usize>, start: usize) {
+        let splices = self.splices.slice(start..self.output.len());
+        self.splices.truncate(start);
+        let reply = EarlyReply { input_bytes: command.len(), bytes: self.output.split_off(start), splices };
+        self.early_replies.bytes += reply.bytes.len() + reply.splices.bytes();
+        self.early_replies.by_position.insert(self.position(self.input.len() - command.start), reply);
     }
 
     /// The size of the command, if it has already run.
@@ -72,7 +76,8 @@ impl Connection {
     pub(super) fn write_early_reply(&mut self, unread_bytes: usize) -> Option<usize> {
         let position = self.position(unread_bytes);
         let reply = self.early_replies.by_position.first_entry().filter(|first| *first.key() == position)?.remove();
-        self.early_replies.bytes -= reply.bytes.len();
+        self.early_replies.bytes -= reply.bytes.len() + reply.splices.bytes();
+        self.splices.append(self.output.len(), reply.splices);
         self.output.extend_from_slice(&reply.bytes);
         Some(reply.input_bytes)
     }

@@ -50,6 +50,7 @@ use self::group_commit::GroupCommit;
 use self::login::Login;
 use self::near_cache::NearCache;
 use self::progress::Progress;
+use self::pubsub::NewGroup;
 use self::scripts::KnownScripts;
 use self::tracking::Tracking;
 use crate::Splices;
@@ -88,9 +89,8 @@ pub(crate) struct Clients {
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
     /// For each group that is between two owners, the last boundary of the one whose publications have all arrived.
     ended_owners: BTreeMap<GroupId, Boundary>,
-    /// The groups that have become active while this member had subscribers, until their owner's first boundary. The
-    /// value says whether the group has had slots meanwhile, and so may have published without knowing of them.
-    new_groups: BTreeMap<GroupId, bool>,
+    /// The groups that have become active while this member had subscribers, until their owner's first boundary.
+    new_groups: BTreeMap<GroupId, NewGroup>,
     /// The groups that have lost all slots while this member had subscribers, each with the call of an empty read. Its reply
     /// follows the group's last publication.
     draining_groups: BTreeMap<GroupId, u64>,

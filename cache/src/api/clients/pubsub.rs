@@ -27,6 +27,13 @@ use crate::messages::{
 use crate::model::keyspace;
 use crate::{EventClasses, Writer};
 
+/// A group whose owner may not know this member's subscribers yet.
+#[derive(Debug, Default)]
+pub(super) struct NewGroup {
+    /// Whether it has had slots since it became active.
+    may_have_published: bool,
+}
+
 impl Clients {
     /// Runs a command of the `SUBSCRIBE` or `UNSUBSCRIBE` families. Without `names`, it concerns all of this `kind`.
     pub(super) fn change_subscriptions(
@@ -148,14 +155,17 @@ impl Clients {
     /// Records that the subscribers so far are unknown to a group that has just become active.
     pub(crate) fn on_group_activated(&mut self, group: GroupId) {
         if !self.subscribers.is_empty() {
-            self.new_groups.insert(group, false);
+            self.new_groups.insert(group, NewGroup::default());
         }
     }
 
     /// Records which of those groups can publish by now. Call it for each new layout.
     pub(crate) fn check_new_groups(&mut self) {
-        for (group, has_had_slots) in &mut self.new_groups {
-            *has_had_slots |= self.router.layout.map.slots_of(*group).count() > 0;
+        let layout = &self.router.layout;
+        for (group, new) in &mut self.new_groups {
+            // This member may have skipped the layouts in which the group had slots.
+            let is_awaiting_slots = layout.moving.is_some_and(|span| span.group() == *group);
+            new.may_have_published |= !is_awaiting_slots || layout.map.slots_of(*group).count() > 0;
         }
     }
 
@@ -181,7 +191,7 @@ impl Clients {
     pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
         // The backlog of a group's first owner has all that the group has ever published.
         let has_full_backlog = boundary.kind() == BoundaryKind::Start && boundary.owner_number == 1;
-        if self.new_groups.remove(&group) == Some(true) && !has_full_backlog {
+        if self.new_groups.remove(&group).is_some_and(|new| new.may_have_published) && !has_full_backlog {
             self.on_publication_gap();
         }
 

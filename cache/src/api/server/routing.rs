@@ -283,7 +283,8 @@ impl Server {
     fn on_frame_from_member(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
         let Some((envelopes, is_new)) = self.clients.router.receive_from_member(group, from, frame) else { return };
         for message in envelopes.into_iter().filter_map(|envelope| envelope.to_owner) {
-            // A member must learn that this group has slots no later than it could have missed a job's publication.
+            // A job can use slots that this member has not seen released yet. New links get the layout of this member, and
+            // it must show that the group may have published.
             if let ToOwner::Job(job) = &message {
                 self.clients.router.infer_release(job.layout_version);
             }

@@ -194,8 +194,8 @@ pub enum DurableRequest {
     CatchUp,
     /// Make this call of a transaction's coordinator.
     Txn(Box<TxnCall>),
-    /// Make the request only if this member still leads in this term, and never pass it on to a later leader. Its client is
-    /// connected elsewhere, and may have given up by then.
+    /// Make the request only if this member still leads in this term, and never pass it on to a later leader. For example,
+    /// its client is connected elsewhere, and may have given up by then.
     InTerm(u64, Box<Self>),
 }
 

@@ -212,7 +212,9 @@ impl Cluster {
                 // The tests grant and revoke the leases themselves.
                 Effect::Lease(_, kind) => self.nodes[index].lease_requests.push(kind),
                 // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
-                Effect::Durable(call, _, DurableRequest::Step(Step::RegisterOwner(_))) => {
+                Effect::Durable(call, _, DurableRequest::InTerm(_, request))
+                    if matches!(*request, DurableRequest::Step(Step::RegisterOwner(_))) =>
+                {
                     self.step(index, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
                 }
                 effect => self.effects.push((index, effect)),

@@ -45,7 +45,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         server.step(&Leader, Input::Wake);
         server.take_effects(&mut effects);
         for effect in effects {
-            let Effect::Durable(call, group, DurableRequest::Step(step)) = effect else { continue };
+            let Effect::Durable(call, group, request) = effect else { continue };
+            let request = if let DurableRequest::InTerm(_, request) = request { *request } else { request };
+            let DurableRequest::Step(step) = request else { continue };
             let replica = &mut replicas[group.0 as usize];
             records[1 + group.0 as usize].push(step.clone().into_bytes());
             let result = replica.step(step.clone(), STAMP, ReplyPolicy::Collect);

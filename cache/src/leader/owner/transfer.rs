@@ -191,7 +191,7 @@ impl Owner {
                     node = self.node.0,
                     group = self.group.0,
                     epoch = self.epoch,
-                    "cache owner stopped serving; its successor caught up"
+                    "cache owner stopped serving to finish its handover"
                 );
             }
             self.transfer.stage = Stage::Frozen;

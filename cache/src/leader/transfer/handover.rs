@@ -100,7 +100,7 @@ impl Transfers {
                 group = group.0,
                 epoch,
                 ?candidates,
-                "copying the cache to a successor before a leadership transfer"
+                "handing the cache over before the term ends"
             );
             self.successions[group].handover =
                 Some(Handover { candidates, requested_at: router.time.now, copied_at: None, sender: None });
@@ -128,7 +128,7 @@ impl Transfers {
         }
 
         let successor = handover.candidates.first().copied();
-        let must_wait = handover.sender.is_none() && self.must_wait(router, group, &handover);
+        let must_wait = handover.sender.is_none() && self.must_wait(router, group, now.since(handover.requested_at));
         let reason_to_end = match successor {
             _ if must_wait => None,
             None => Some("no candidate is left"),
@@ -162,7 +162,7 @@ impl Transfers {
 
     /// Whether the handover must not begin yet, because values are in transit to or from this owner: in a slot
     /// migration, or from the previous owner. After `TIMEOUT` it begins anyway.
-    fn must_wait(&self, router: &Router, group: GroupId, handover: &Handover) -> bool {
+    fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
         let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
         let succession = &self.successions[group];
@@ -173,10 +173,7 @@ impl Transfers {
         // A new owner may still get the values of the previous one. `retry_at` is set if the log has rejected a step of
         // its start, and the handover does not wait for that.
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
-        // A migration can take minutes, and its values are safe if they stay on this member.
-        let keeps_values = handover.candidates.first() == Some(&router.settings.node);
-        let is_migrating = (is_importing || is_releasing || transfer.owes_values) && !keeps_values;
-        router.time.now.since(handover.requested_at) < TIMEOUT && (is_starting || is_migrating)
+        waited < TIMEOUT && (is_importing || is_releasing || is_starting || transfer.owes_values)
     }
 
     /// Starts the stream to `node`, or sends its next chunk. Freezes the owner once the stream has caught up.
@@ -188,7 +185,7 @@ impl Transfers {
         sender: &mut Option<Sender>,
     ) -> Copying {
         if node == router.settings.node {
-            return freeze_in_place(router, group);
+            return self.freeze_in_place(router, group);
         }
         let has_caught_up = |sender: &Sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up;
         if sender.as_ref().is_some_and(has_caught_up) {
@@ -222,16 +219,20 @@ impl Transfers {
         self.transmit(router, sender);
         if sender.state == State::Complete { Copying::Complete } else { Copying::GoesOn }
     }
-}
 
-/// Freezes an owner whose member is its own successor. Scripts that have borrowed the values delay that, so call it again
-/// until the drain ends.
-fn freeze_in_place(router: &mut Router, group: GroupId) -> Copying {
-    if router.by_group[group].owner.as_ref().is_none_or(|owner| owner.transfer.stage == Stage::Starting) {
-        return Copying::NoValues;
+    /// Freezes an owner whose member is its own successor. The end of the term would lose the values that scripts have
+    /// borrowed, and the keys that transactions have locked, so it waits for both.
+    fn freeze_in_place(&self, router: &mut Router, group: GroupId) -> Copying {
+        if router.by_group[group].owner.as_ref().is_none_or(|owner| owner.transfer.stage == Stage::Starting) {
+            return Copying::NoValues;
+        }
+        router.with_owner(group, |owner, time| owner.freeze(time));
+        let Some(owner) = &mut router.by_group[group].owner else { return Copying::NoValues };
+        if owner.values().is_none() {
+            return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
+        }
+        if owner.has_key_locks() { Copying::GoesOn } else { Copying::Complete }
     }
-    router.with_owner(group, |owner, time| owner.freeze(time));
-    Copying::Complete
 }
 
 /// Whether this member owns the group, and the group has slots or takes part in a move. The other members have no links to

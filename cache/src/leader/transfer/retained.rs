@@ -220,9 +220,11 @@ impl Transfers {
         router.share_memory();
     }
 
-    /// Sends a step of the starting owner to the log.
+    /// Sends a step of the starting owner to the log, for this term only. A registration that followed the next owner's
+    /// would count as a later owner, and keep all others from inheriting.
     fn take_start_step(&mut self, router: &mut Router, group: GroupId, step: Step) {
-        let call = router.request(group, DurableRequest::Step(step));
+        let request = DurableRequest::InTerm(router.by_group[group].epoch, Box::new(DurableRequest::Step(step)));
+        let call = router.request(group, request);
         if let Some(start) = &mut self.successions[group].start {
             start.call = Some(call);
             start.retry_at = None;

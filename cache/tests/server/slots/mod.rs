@@ -325,6 +325,30 @@ fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
 }
 
 #[test]
+fn a_new_term_of_the_same_leader_waits_for_a_locked_key_and_keeps_its_value() {
+    let (mut sim, conn) = start(0);
+    let (id, epoch, locked_at) = (TxnId::new(GroupId(1), 1), sim.groups[1].epoch, sim.now);
+    sim.input(1, Input::Prepare(id, set_txn("c", "aborted")));
+    sim.renew_term(1);
+    sim.until(|sim| sim.now.since(locked_at) > Nanos::from_secs(2));
+    assert_eq!(sim.groups[1].epoch, epoch);
+
+    sim.input(1, Input::Conclude(id, None));
+    sim.until(|sim| sim.groups[1].epoch > epoch);
+    assert_eq!(sim.call(conn, "GET c"), "$1 3");
+}
+
+#[test]
+fn a_registration_that_has_missed_its_term_does_not_count_as_an_owner() {
+    let (mut sim, conn) = start(0);
+    sim.hand_over(0);
+    sim.until(|sim| sim.groups[0].leader == Some(1) && sim.groups[0].has_proposals());
+    sim.elect(0, 1);
+    assert!(!sim.groups[0].has_proposals(), "the registration could commit after that of the next term");
+    assert_eq!(sim.call(conn, "GET b"), "$1 2");
+}
+
+#[test]
 fn the_values_survive_successors_that_lose_their_term_before_they_serve() {
     for later_leaders in [&[2][..], &[0], &[1], &[2, 0]] {
         let (mut sim, conn) = start(0);

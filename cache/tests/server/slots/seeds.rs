@@ -29,6 +29,11 @@ fn moves_and_planned_transfers_cause_no_miss() {
 }
 
 #[test]
+fn moves_and_new_terms_of_the_same_leader_cause_no_miss() {
+    seeds().for_each(|seed| Run { planned_change: Simulation::renew_term, ..Run::new(seed) }.run(false));
+}
+
+#[test]
 fn a_move_survives_a_crash_of_any_party_in_any_phase() {
     seeds().for_each(|seed| Run::new(seed).run(true));
 }
@@ -49,6 +54,8 @@ struct Run {
     /// By key: the newest acknowledged value, and when it was sent.
     floors: Vec<Option<(u64, Nanos)>>,
     last_value: u64,
+    /// Ends a group's term without a failure.
+    planned_change: fn(&mut Simulation, usize),
 }
 
 struct Client {
@@ -84,7 +91,8 @@ impl Run {
             (0..12).for_each(|key| assert_eq!(sim.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
         }
         sim.is_lossy = true;
-        let mut run = Self { sim, clients: Vec::new(), floors: Vec::new(), last_value: 0 };
+        let mut run =
+            Self { sim, clients: Vec::new(), floors: Vec::new(), last_value: 0, planned_change: Simulation::hand_over };
         run.clients = (0..9).map(|index| run.connect(index % 3, if index < 6 { 0 } else { 8 })).collect();
         run
     }
@@ -110,7 +118,7 @@ impl Run {
 
     fn disturb(&mut self, group: usize, with_failures: bool) {
         let Some(mut member) = self.sim.groups[group].leader.filter(|_| with_failures) else {
-            return self.sim.hand_over(group);
+            return (self.planned_change)(&mut self.sim, group);
         };
         if self.sim.rng.below(4) == 0 {
             return self.depose_successor(group);

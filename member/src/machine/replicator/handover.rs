@@ -67,12 +67,18 @@ impl Replicator {
             let to = replica.or(to);
             return self.input(turn, group, Input::Admin { id, op: AdminOp::Transfer { to } });
         }
+        let is_own_successor = to.is_some();
         match op {
             AdminOp::Transfer { .. } => {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
-            // No other member has the data, so the change would go ahead without a transfer. But the handover may have
+            // The store serves no more in this term, so the term must end even if the change no longer ends it.
+            AdminOp::Change { change, .. } if is_own_successor && !self.is_still_possible(group, &change) => {
+                self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
+                self.admin(turn, group, UNTRACKED, AdminOp::Transfer { to: None });
+            }
+            // No member accepted the data, so the change would go ahead without a transfer. But the handover may have
             // taken seconds, and a member that the change makes a voter can be gone by now. So it must still be the
             // next step.
             AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {
@@ -80,6 +86,12 @@ impl Replicator {
             }
             op => self.input(turn, group, Input::Admin { id, op }),
         }
+    }
+
+    /// Whether a change that has waited for a handover to this member itself is still due, and would be accepted.
+    fn is_still_possible(&self, group: GroupId, change: &ConfigChange) -> bool {
+        let is_accepted = self.slots.get(&group).is_some_and(|slot| slot.replica.ends_epoch_with(change));
+        is_accepted && (group == FIRST_GROUP || self.is_due(group, change))
     }
 
     /// Fails the request that waits for a handover, because the term is over or the group is fenced.

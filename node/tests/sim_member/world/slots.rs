@@ -83,7 +83,9 @@ impl SlotView {
     pub(super) fn observe_effect(&mut self, now: Nanos, effect: &Effect, layout: &Layout, counters: &mut Counters) {
         match effect {
             Effect::Routing => self.observe_layout(now, layout, counters),
-            Effect::Durable(number, group, DurableRequest::InTerm(_, request)) => {
+            Effect::Durable(number, group, DurableRequest::InTerm(_, request))
+                if !matches!(**request, DurableRequest::Step(Step::RegisterOwner(_) | Step::Reclassify(_))) =>
+            {
                 self.requests.insert(*number, *group);
                 counters.add("durable request forwarded", matches!(**request, DurableRequest::Write(_)).into());
             }

@@ -429,6 +429,11 @@ impl Owner {
         if self.is_quiesced() {
             self.end_publishing();
         }
+        // A member may learn of the next term before this owner ends, and would then have to assume that its jobs have
+        // run. It sends none again after a data group's `End`.
+        if self.publishing.has_ended && self.group != FIRST_GROUP {
+            self.cancel(..);
+        }
         mem::take(&mut self.outbox)
     }
 

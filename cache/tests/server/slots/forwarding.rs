@@ -94,3 +94,29 @@ fn a_group_without_a_leader_fails_only_its_own_keys() {
     assert_eq!(sim.reply(subscriber), "CLOSED");
     assert_eq!(sim.call(conn, "SET a 1"), "+OK");
 }
+
+/// The receipt of a script stays in its group, so a script in doubt could not follow its slot.
+#[cfg(feature = "lua")]
+#[test]
+fn a_script_that_reaches_a_frozen_owner_can_follow_its_slot_to_another_group() {
+    let sim = &mut start(1);
+    let conn = connect(sim, 1);
+    let txn = triune_cache::txn::TxnId::new(GroupId(GROUP as u32), 1);
+    // The locked key keeps the owner frozen.
+    sim.input(2, Input::Prepare(txn, crate::failover::set_txn("{a}locked", "x")));
+    sim.renew_term(GROUP);
+    sim.send(conn, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 a");
+    for _ in 0..10 {
+        sim.step();
+    }
+    sim.input(2, Input::Conclude(txn, None));
+    sim.until(|sim| sim.groups[GROUP].leader.is_none());
+
+    // The client's member misses the owner's last messages, and the next term until the slot has moved.
+    sim.isolated = Some(1);
+    let slot = triune_cache::slot(b"a");
+    sim.assign(slot..=slot, 0);
+    sim.until(|sim| sim.layout().map.group_of(slot) == GroupId(0));
+    sim.isolated = None;
+    assert_eq!(sim.reply(conn), ":1");
+}

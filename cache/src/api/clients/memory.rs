@@ -18,8 +18,7 @@ use bytes::BytesMut;
 
 use super::Clients;
 use super::connection::Connection;
-use super::progress::Progress;
-use super::reordering::EarlyReplies;
+use super::progress::{EarlyReplies, Progress};
 use crate::leader::owner::Owner;
 use crate::leader::router::EVICTED_PART;
 use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};

@@ -214,6 +214,24 @@ pub(crate) struct UnknownWrites {
     commands: usize,
 }
 
+/// The replies to the commands that `reordering` has run before their turn. There is at most one batch of each group.
+#[derive(Debug, Default)]
+pub(crate) struct EarlyReplies {
+    /// By the offset of the command in all that the client has sent.
+    pub(super) by_position: BTreeMap<u64, EarlyReply>,
+    /// The size of all replies, with their splices.
+    pub(super) bytes: usize,
+}
+
+/// The reply to one command in [`EarlyReplies`].
+#[derive(Debug)]
+pub(super) struct EarlyReply {
+    /// The size of the command in the input.
+    pub(super) input_bytes: usize,
+    pub(super) bytes: Vec<u8>,
+    pub(super) splices: Splices,
+}
+
 /// Why a handler has not written a reply.
 #[derive(Debug)]
 pub(crate) enum Stop {
@@ -263,6 +281,17 @@ impl UnknownWrites {
         if self.commands == 0 {
             self.calls.clear();
         }
+    }
+}
+
+impl EarlyReplies {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_position.is_empty()
+    }
+
+    /// An estimate of their memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes + self.by_position.len() * size_of::<(u64, EarlyReply)>()
     }
 }
 

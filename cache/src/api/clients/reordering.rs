@@ -2,7 +2,7 @@
 //!
 //! A cluster client sends a member all commands for that member's slots, and those alternate between the groups that it
 //! leads. In their own order, nearly each would need a batch of its own. So a batch also takes the later commands for its
-//! group. Their replies wait in [`EarlyReplies`] until the commands before them are answered.
+//! group. Their replies wait in the connection until the commands before them are answered.
 //!
 //! ```text
 //! input     a1  b1  a2  c1  b2  a3
@@ -14,40 +14,13 @@
 //! 3. Only commands on keys pass each other. Nothing passes a script, `MULTI`, `DBSIZE` or the like.
 //! 4. The plain port reorders nothing, because its clients expect one server.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::connection::Connection;
+use super::progress::EarlyReply;
 use super::route::slot_of;
 use crate::messages::Mode;
-use crate::{Class, Command, Splices};
-
-/// The replies to the commands that have run before their turn. There is at most one batch of each group.
-#[derive(Debug, Default)]
-pub(crate) struct EarlyReplies {
-    /// By the offset of the command in all that the client has sent.
-    by_position: BTreeMap<u64, EarlyReply>,
-    bytes: usize,
-}
-
-#[derive(Debug)]
-struct EarlyReply {
-    /// The size of the command in the input.
-    input_bytes: usize,
-    bytes: Vec<u8>,
-    splices: Splices,
-}
-
-impl EarlyReplies {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_position.is_empty()
-    }
-
-    /// An estimate of their memory.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.by_position.len() * size_of::<(u64, EarlyReply)>()
-    }
-}
+use crate::{Class, Command};
 
 // A command is identified by `unread_bytes`: the size of the input from its start on.
 impl Connection {

@@ -1,7 +1,6 @@
 //! The queue's work per batch: validation, appends with their checkpoint rows, and fetches from memory and segments.
 //!
-//! The disk is in memory, so the results are CPU cost. Only `local` uses a real one, in the target directory, and waits
-//! for its syncs. `bench/kafka` measures a whole cluster.
+//! The disk is in memory, so the results are CPU cost. `bench/kafka` measures a whole cluster.
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench fails by panicking")]
 
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, Fetch, FetchPartition, LocalQueue, NewTopic, Plan, RawRecord};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, RawRecord};
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 /// Batches per checkpoint and per fetch.
@@ -56,26 +55,5 @@ fn queue(c: &mut Criterion) {
     }
 }
 
-fn local(c: &mut Criterion) {
-    let path = format!("{}/local-queue-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
-    let mut local = LocalQueue::open(&path).unwrap();
-    let mut group = c.benchmark_group("local");
-    group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
-    for count in [1, 4096] {
-        let (topic, records) = (count.to_string(), vec![RawRecord::new(vec![7; 100]); count]);
-        local.create_topic(&NewTopic::new(&topic, 1)).unwrap();
-        group.throughput(Throughput::Elements(count as u64));
-        group.bench_function(format!("append/{count}x100B"), |b| b.iter(|| local.append(&topic, 0, &records).unwrap()));
-    }
-    local.create_topic(&NewTopic::new("t", 1)).unwrap();
-    local.append("t", 0, &vec![RawRecord::new(vec![7; 100]); 4096]).unwrap();
-    group.bench_function("read/4096x100B", |b| b.iter(|| local.read("t", 0, 0).unwrap()));
-    group.throughput(Throughput::Elements(1));
-    let mut offsets = 0..;
-    group.bench_function("commit", |b| b.iter(|| local.commit("g", "t", 0, offsets.next().unwrap()).unwrap()));
-    drop(local);
-    std::fs::remove_dir_all(path).unwrap();
-}
-
-criterion_group!(benches, queue, local);
+criterion_group!(benches, queue);
 criterion_main!(benches);

@@ -3,12 +3,10 @@
 //! It has topics, partitions, idempotent producers, transactions, consumer groups and share groups. It holds records as
 //! Kafka's [`Batch`]es, byte for byte. [`wire`] is the codec of the Kafka protocol.
 //!
-//! **Start at `add`** (feature `server`). It adds the queue to a member and returns a `Client`, whose `Topic` sends
+//! **Start at `add`.** It adds the queue to a member and returns a `Client`, whose `Topic` sends
 //! records and starts a `Consumer` or a `Worker`. `listen` also serves Kafka clients. The README starts a cluster.
 //!
-//! **Without a cluster,** use `LocalQueue`. It needs the feature `local`; see `examples/embedded.rs`.
-//!
-//! The state machines behind both are in `testing`, which needs the feature of that name.
+//! The state machines behind them are in `testing`, which needs the feature of that name.
 //!
 //! # Differences from Kafka's design
 //!
@@ -21,10 +19,8 @@
 //!   wall-clock time.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports, reason = "the store and the API call the rest"))]
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
-#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod api;
 mod batch;
@@ -32,17 +28,13 @@ mod branch;
 mod bucket;
 #[doc(hidden)]
 pub mod calls;
-#[cfg(feature = "server")]
 mod client;
-#[cfg(feature = "replicated")]
 pub mod config;
 #[doc(hidden)]
 pub mod consumer_group;
 mod error;
 mod gaps;
 mod limits;
-#[cfg(feature = "local")]
-mod local;
 mod names;
 mod partitioner;
 mod pattern;
@@ -50,11 +42,9 @@ mod queue;
 mod segments;
 mod settings;
 mod sizes;
-#[cfg(feature = "replicated")]
 #[doc(hidden)]
 pub mod store;
 mod tables;
-#[cfg(feature = "replicated")]
 mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -70,7 +60,6 @@ pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
 #[doc(hidden)]
 pub use bucket::{Block, Bucket};
-#[cfg(feature = "server")]
 pub use client::{
     Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, advertise_from_container, listen,
     listen_advertising,
@@ -79,8 +68,6 @@ pub use client::{
 pub use error::TxnError;
 pub use error::{BatchError, QueueError, SettingError};
 pub(crate) use limits::{SharedLimits, UsageByFamily, family};
-#[cfg(feature = "local")]
-pub use local::{LocalQueue, LocalQueueError};
 pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name};
 pub use partitioner::partition_for_key;
 pub(crate) use pattern::Pattern;
@@ -136,13 +123,10 @@ pub use sizes::BATCH_BYTES_MAX;
 pub(crate) use sizes::{
     BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
 };
-#[cfg(feature = "server")]
 pub use triune_listener as listener;
-#[cfg(feature = "replicated")]
 pub use triune_member as member;
-#[cfg(feature = "server")]
 pub use triune_member::{DecodeError, Error, ErrorKind, codec};
 
-#[cfg(all(doctest, feature = "server"))]
+#[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -39,7 +39,6 @@ pub use crate::segments::SegmentStore;
 pub use crate::segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
 pub use crate::segments::view::PinnedView;
 pub use crate::sizes::INFLATED_BYTES_MAX;
-#[cfg(feature = "replicated")]
 pub use crate::store::delivered::remote_arrival;
 
 /// The state machine of consumer groups.
@@ -71,7 +70,6 @@ pub mod wire {
 }
 
 /// The server's side of PLAIN and SCRAM.
-#[cfg(feature = "server")]
 pub mod sasl {
     pub use crate::api::sasl::{ClientFirst, Exchange, plain};
 }
@@ -85,7 +83,6 @@ pub mod tables {
 }
 
 /// The background tasks, and the means to poll them deterministically.
-#[cfg(feature = "replicated")]
 pub mod tasks {
     pub use crate::tasks::cleaner::clean;
     pub use crate::tasks::io::{Finding, TaskError, TaskIo};
@@ -95,13 +92,11 @@ pub mod tasks {
 }
 
 /// How the Kafka API finds the group for a call, and joins a group to a Kafka transaction.
-#[cfg(feature = "replicated")]
 pub mod routing {
     pub use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 }
 
 /// How the Kafka API gives each write of a connection its request stamp.
-#[cfg(feature = "replicated")]
 pub mod stamping {
     pub use crate::store::stamping::{Connection, Progress};
 }

@@ -87,9 +87,7 @@ pub(crate) use watch::{StreamKey, WatchLimits, WatcherHub};
 #[cfg(test)]
 pub(crate) use write::WriteStep;
 
-#[cfg(feature = "replicated")]
 pub(crate) use self::{check_request::check_sequence, hash::HashWalk};
-#[cfg(any(test, feature = "replicated"))]
 pub(crate) use self::{
     deletion::DeletedKvs,
     range::{RangeScan, RangeStep},

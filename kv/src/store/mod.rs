@@ -7,7 +7,6 @@
 //! Long operations run in time slices, one per turn, so that heartbeats continue. While a write is paused between two
 //! slices, nothing else uses the store.
 
-#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only `api` compacts automatically"))]
 pub(crate) mod compactor;
 mod error;
 mod followed;

@@ -1,6 +1,5 @@
 //! The typed client, with the key-value store as the only store of its members.
 
-#![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
 mod keys;

@@ -126,7 +126,6 @@ impl Batch {
     }
 
     /// Builds a batch that takes one offset and has no record.
-    #[cfg(feature = "server")]
     pub(crate) fn empty() -> Self {
         Self::build(&[RawRecord::default()], None).view().with_records(&[], 0, Compression::None)
     }

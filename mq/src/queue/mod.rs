@@ -121,8 +121,7 @@ pub struct Appended {
 }
 
 /// Statistics for monitoring.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "replicated", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct QueueStats {
     /// The topics that exist.
     pub topics: u64,
@@ -320,7 +319,6 @@ impl Queue {
     }
 
     /// Returns the id and the number of partitions of a topic or a view, without copying a topic's settings.
-    #[cfg(feature = "replicated")]
     pub(crate) fn id_and_partitions(&self, name: &str) -> Option<(u128, i32)> {
         if crate::names::is_view(name) {
             return self.topic_or_view(name).map(|view| (u128::from_be_bytes(view.id), view.partitions));
@@ -329,7 +327,6 @@ impl Queue {
     }
 
     /// Like [`Queue::topic`], and also finds the views, whose records are not in the queue.
-    #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {
         match name {
             crate::OFFSETS_TOPIC => Some(TopicDescription::of_offsets()),
@@ -339,7 +336,6 @@ impl Queue {
     }
 
     /// Like [`Queue::topic_by_id`], and also finds the views.
-    #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view_by_id(&self, id: u128) -> Option<TopicDescription> {
         match id {
             topics::OFFSETS_TOPIC_ID => self.topic_or_view(crate::OFFSETS_TOPIC),

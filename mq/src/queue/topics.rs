@@ -16,9 +16,7 @@ use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, Malformed, PartitionId};
 use crate::batch::BatchView;
-#[cfg(feature = "replicated")]
-use crate::names::{AUDIT_TOPIC, OFFSETS_TOPIC};
-use crate::names::{check_topic_name, is_view};
+use crate::names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name, is_view};
 use crate::sizes::TOPIC_PARTITIONS_MAX;
 use crate::{
     Assignment, Placement, QueueError, Replication, Setting, SettingEdit, Settings, SharedLimits, UsageByFamily,
@@ -85,7 +83,6 @@ pub struct TopicDescription {
 
 impl TopicDescription {
     /// Describes [`OFFSETS_TOPIC`], which has one partition, in group 0.
-    #[cfg(feature = "replicated")]
     pub(crate) fn of_offsets() -> Self {
         let compact = Setting::CleanupPolicy.set("compact").expect("it is a valid policy");
         Self {
@@ -99,7 +96,6 @@ impl TopicDescription {
     }
 
     /// Describes [`AUDIT_TOPIC`], which has a partition for each kind of entry. All are in group 0.
-    #[cfg(feature = "replicated")]
     pub(crate) fn of_audit_log() -> Self {
         Self {
             name: AUDIT_TOPIC.into(),
@@ -433,8 +429,6 @@ fn key(number: u64) -> Bytes {
 }
 
 /// The id of [`OFFSETS_TOPIC`]. Its low half has a number that no other topic reaches (see `Topic::describe`).
-#[cfg(feature = "replicated")]
 pub(crate) const OFFSETS_TOPIC_ID: u128 = 0x0000_0000_0000_8000_bfff_ffff_ffff_ffff;
 /// The id of [`AUDIT_TOPIC`].
-#[cfg(feature = "replicated")]
 pub(crate) const AUDIT_TOPIC_ID: u128 = OFFSETS_TOPIC_ID - 1;

@@ -122,7 +122,6 @@ impl Setting {
 
 impl SettingEdit {
     /// Describes the edit as in `retention.ms=1`, unless this release does not know its setting.
-    #[cfg(feature = "server")]
     pub(crate) fn describe(&self) -> Option<String> {
         let setting = Setting::ALL.iter().find(|setting| **setting as u32 == self.setting)?;
         let name = setting.name();

@@ -163,7 +163,6 @@ impl Writer {
     }
 
     /// Returns the size of the output.
-    #[cfg(feature = "server")]
     pub(crate) const fn output_bytes(&self) -> usize {
         self.buffer.len() + self.shared_bytes
     }

@@ -24,10 +24,7 @@
 //! assert_eq!(writer.to_bytes(), &b"\0\0\0\x0c\0\x12\0\0\0\0\0\x11\0\x02me"[..]);
 //! ```
 
-#![cfg_attr(
-    not(feature = "testing"),
-    allow(dead_code, unreachable_pub, unused_imports, reason = "only that feature exports the messages of the broker")
-)]
+#![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports the messages of the broker"))]
 
 mod acls;
 mod admin;

@@ -69,8 +69,7 @@ pub struct RepairMessage {
 }
 
 /// Statistics for monitoring. The counts begin with [`Repairer::new`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "replicated", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct RepairStats {
     /// Chunks that are corrupt now.
     pub corrupt: u64,

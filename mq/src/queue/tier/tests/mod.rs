@@ -1,6 +1,5 @@
 //! Tiered storage: rules one by one, then seeded histories with competing leaders and a faulty bucket.
 
-#[cfg(feature = "replicated")]
 mod visits;
 
 use std::collections::BTreeMap;

@@ -89,9 +89,6 @@ pub use queue::groups::outbox::Positions;
 pub use queue::isolation::Aborted;
 #[doc(hidden)]
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
-pub(crate) use queue::order::OrderedRange;
-#[doc(hidden)]
-pub use queue::order::{OrderPlan, OrderQuery};
 pub use queue::placement::Placement;
 #[doc(hidden)]
 pub use queue::plan::Plan;

@@ -33,8 +33,8 @@ pub(crate) fn load<C: Default>(
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);
-/// Partition → end offset, size, highest timestamp, the newest run starts of the total order, and the progress of
-/// delayed messages. An empty partition has no row.
+/// Partition → end offset, size, highest timestamp, and the progress of delayed messages. An empty partition has no
+/// row.
 pub const PARTITIONS: Table = Table(18);
 /// Partition and producer id → epoch and last batches.
 pub const PRODUCERS: Table = Table(19);
@@ -65,8 +65,6 @@ pub(crate) const ABORTED_TRANSACTIONS: Table = Table(27);
 pub(crate) const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
 pub(crate) const SHARES: Table = Table(29);
-/// Partition and end offset → older run starts of the total order, which record the order of appends across partitions.
-pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.
 pub(crate) const QUOTAS: Table = Table(31);
 /// Partition and end offset → where the [bucket](crate::tier) has the batches up to that offset, and their checksums.

@@ -77,8 +77,7 @@ pub mod sasl {
 /// The tables of the queue's rows, for tests that read or corrupt them.
 pub mod tables {
     pub use crate::tables::{
-        CLEANUPS, CONSUMER_GROUPS, OPEN_TRANSACTIONS, ORDER, PARTITIONS, PRODUCERS, RECORDS, SEGMENTS, TIMES, TOPICS,
-        TOTALS,
+        CLEANUPS, CONSUMER_GROUPS, OPEN_TRANSACTIONS, PARTITIONS, PRODUCERS, RECORDS, SEGMENTS, TIMES, TOPICS, TOTALS,
     };
 }
 

@@ -215,7 +215,6 @@ fn encode(request: &Request, version: i16) -> Bytes {
 const RESPONSES: &[fn(Bytes) -> bool] = &[
     decodes::<wire::ProduceRequest>,
     decodes::<wire::FetchRequest>,
-    decodes::<wire::FetchOrderRequest>,
     decodes::<wire::ListOffsetsRequest>,
     decodes::<wire::MetadataRequest>,
     decodes::<wire::InitProducerIdRequest>,

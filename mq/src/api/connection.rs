@@ -654,7 +654,6 @@ async fn dispatch<'a>(
         }
         Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(permissions).await),
         Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, reservation).await?),
-        Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(permissions, request).await),
         Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(permissions, request).await),
         Request::JoinGroup(request) => {
             out.response(header, &kafka.join_group(permissions, request, header, session.address).await)
@@ -831,8 +830,7 @@ fn record_rejection(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHea
 }
 
 fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
-    // No standard client knows FetchOrder, so listing it could only confuse one.
-    let api_keys = ApiKey::ALL.iter().filter(|key| **key != ApiKey::FetchOrder).map(|&key| ApiVersion {
+    let api_keys = ApiKey::ALL.iter().map(|&key| ApiVersion {
         api_key: key as i16,
         // Unless version 0 is listed, librdkafka before 2.11.1 does not compress. Kafka lists it too (KAFKA-18659).
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },

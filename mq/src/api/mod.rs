@@ -40,7 +40,6 @@ mod listing;
 mod metrics;
 mod monitor;
 mod offsets_topic;
-mod order;
 mod partitions;
 mod patterns;
 mod permissions;

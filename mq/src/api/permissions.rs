@@ -28,7 +28,7 @@ impl Permissions {
     pub(super) const fn may_call(&self, api: ApiKey) -> bool {
         use ApiKey::*;
         matches!(self, Self::All)
-            || matches!(api, Produce | InitProducerId | Fetch | FetchOrder | ListOffsets)
+            || matches!(api, Produce | InitProducerId | Fetch | ListOffsets)
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
             || matches!(api, DescribeCluster | DescribeTopicPartitions | DescribeLogDirs | ListConfigResources)
             || matches!(api, ElectLeaders | AlterPartitionReassignments | ListPartitionReassignments | DescribeQuorum)

@@ -8,7 +8,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::partition::Partition;
 use super::rows::{self, PartitionId};
-use crate::tables::{ORDER, RECORDS, TIMES};
+use crate::tables::{RECORDS, TIMES};
 
 /// One garbage collection pass. Its methods return false if the budget ran out, so that the next pass must continue.
 pub(super) struct GcPass<'a> {
@@ -23,7 +23,7 @@ impl GcPass<'_> {
     pub(super) fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
         let from = topic.to_be_bytes();
         let below = (topic + 1).to_be_bytes();
-        for table in [RECORDS, TIMES, ORDER] {
+        for table in [RECORDS, TIMES] {
             if !self.range(table, &from, &below)? {
                 return Ok(false);
             }
@@ -37,18 +37,14 @@ impl GcPass<'_> {
         // On a full disk, the store commits the removals before the rest of the checkpoint. So an original chunk is
         // removed only when the compacted chunk that replaces it is already committed.
         let original_end = trimmed_end.max(partition.committed_compacted_end);
-        // The time index (`TIMES`) and the order of appends (`ORDER`) still serve the records in the bucket, so
-        // `local_start` applies only to `RECORDS`.
+        // The time index (`TIMES`) still serves the records in the bucket, so `local_start` applies only to `RECORDS`.
         let local_start = partition.progress().local_start;
         // A read that was planned earlier may still look here for records that are now only in the bucket. Gaps among
         // compacted chunks are normal, so it would skip them without an error. These chunks therefore stay until
         // `local_start` has passed all of them. 0 removes none.
         let compacted_start = if local_start >= partition.committed_compacted_end { local_start } else { 0 };
-        let ends = [
-            (RECORDS, id, original_end.max(local_start)),
-            (RECORDS, id.compacted(), trimmed_end.max(compacted_start)),
-            (ORDER, id, original_end),
-        ];
+        let ends =
+            [(RECORDS, id, original_end.max(local_start)), (RECORDS, id.compacted(), trimmed_end.max(compacted_start))];
         for (table, id, end) in ends {
             if !self.range(table, &id.key(), &id.key_with(end + 1))? {
                 return Ok(false);

@@ -23,7 +23,6 @@ mod gc;
 pub(crate) mod groups;
 pub(crate) mod isolation;
 pub(crate) mod offsets;
-pub(crate) mod order;
 mod partition;
 mod partitions;
 pub(crate) mod placement;
@@ -155,7 +154,7 @@ struct Totals {
     /// partition with sequence number 0. A lower id may continue a sequence that the queue has forgotten.
     #[prost(int64, tag = "4")]
     remembered_from: i64,
-    /// Counts all appended records. It is the next position in the total order.
+    /// Counts all appended records.
     #[prost(uint64, tag = "5")]
     records: u64,
     /// No issued producer id at or above this one had state in a deleted topic. A new topic takes it as its own
@@ -682,7 +681,7 @@ impl Queue {
 
     /// Stores a batch without any check.
     fn push(&mut self, id: PartitionId, batch: BatchView<'_>) -> Appended {
-        let offsets = self.partitions.append(id, batch, self.totals.records);
+        let offsets = self.partitions.append(id, batch);
         self.totals.records = self.totals.records.wrapping_add(offsets.end.abs_diff(offsets.start));
         self.add_to_digest([id.topic, id.index as u64, offsets.start.cast_unsigned(), batch.crc().into()]);
         self.appended(id, offsets.start)

@@ -19,7 +19,6 @@ use prost::Message;
 
 use super::cleanup::Progress;
 use super::delay::Schedule;
-use super::order::RunStarts;
 use super::rows::Prefix;
 use crate::batch::BatchView;
 use crate::gaps::Gaps;
@@ -37,8 +36,6 @@ pub(super) struct Partition {
     end: Prefix,
     /// The progress of retention and compaction. `None` before the first of them.
     progress: Option<Box<Progress>>,
-    /// The positions of the newest records in the order of appends across partitions (`order.rs`).
-    pub(super) run_starts: RunStarts,
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
     pub(super) gaps: Gaps,
@@ -59,8 +56,6 @@ pub(super) struct Row {
     pub(super) bytes: u64,
     #[prost(int64, optional, tag = "3")]
     max_timestamp_ms: Option<i64>,
-    #[prost(message, required, tag = "4")]
-    run_starts: RunStarts,
     #[prost(message, optional, boxed, tag = "5")]
     schedule: Option<Box<Schedule>>,
     #[prost(message, optional, tag = "6")]
@@ -71,9 +66,9 @@ impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
     /// Creates a partition whose records are all in the store.
-    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, run_starts, schedule, gaps }: Row) -> Self {
+    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, schedule, gaps }: Row) -> Self {
         let gaps = gaps.unwrap_or_default();
-        Self { run_starts, schedule, gaps, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
+        Self { schedule, gaps, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -82,7 +77,6 @@ impl Partition {
             end_offset,
             bytes,
             max_timestamp_ms,
-            run_starts: self.run_starts.clone(),
             schedule: self.schedule.clone(),
             gaps: (!self.gaps.is_empty()).then(|| self.gaps.clone()),
         }
@@ -95,7 +89,6 @@ impl Partition {
             open: Vec::new(),
             end,
             progress: None,
-            run_starts: RunStarts::NONE,
             schedule: None,
             gaps: Gaps::NONE,
             committed_compacted_end: 0,

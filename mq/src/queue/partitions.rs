@@ -4,7 +4,7 @@
 //! committed when `rows_done` reports that checkpoint as durable.
 //!
 //! `Queue` calls this file for each append, cleanup and checkpoint. The time index (`TIMES`) has a row for each MiB of
-//! a partition, with the highest timestamp so far. Run starts (`ORDER`) record the order of appends across partitions.
+//! a partition, with the highest timestamp so far.
 //!
 //! Chunks are evicted in the order in which they were sealed, and only after they are committed.
 
@@ -34,8 +34,6 @@ pub(super) struct Partitions {
     /// The partitions that were appended to since the last `take_changes`.
     grown: BTreeSet<PartitionId>,
     cleaned: Cleaned,
-    /// The rows of `ORDER` that are not committed yet, by partition and end offset.
-    unstored_run_starts: BTreeMap<(PartitionId, i64), Bytes>,
     /// The partitions for which the store may have chunks that are no longer needed.
     pub(super) pending_gc: BTreeSet<PartitionId>,
     /// Whether a topic was deleted since the last `take_changes`.
@@ -55,7 +53,7 @@ struct Chunks {
     /// Each chunk's partition and cost in bytes, oldest first.
     order: VecDeque<(PartitionId, usize)>,
     bytes: usize,
-    /// By topic, the changes to `RECORDS`, `TIMES` and `ORDER` that are not yet taken.
+    /// By topic, the changes to `RECORDS` and `TIMES` that are not yet taken.
     rows: BTreeMap<u64, StoreBatch>,
 }
 
@@ -65,7 +63,7 @@ struct Taken {
     bytes: usize,
     /// How many chunks at the front of the order are taken or committed.
     chunks: usize,
-    /// By topic, the keys in `RECORDS`, `TIMES` and `ORDER`.
+    /// By topic, the keys in `RECORDS` and `TIMES`.
     keys: BTreeMap<u64, Vec<(Table, Bytes)>>,
     cleaned: Cleaned,
 }
@@ -128,33 +126,18 @@ impl Partitions {
         self.dirty.len()
     }
 
-    /// Lists the uncommitted rows of run starts that end above `offset`, each with its end.
-    pub(super) fn unstored_run_starts(&self, id: PartitionId, offset: i64) -> impl Iterator<Item = (i64, Bytes)> {
-        self.unstored_run_starts.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
-    }
-
-    /// Appends a batch, and returns the offsets of its records. `position` is that of the first in the total order.
-    pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
-        self.append_from(id, batch, 0, position)
+    /// Appends a batch, and returns the offsets of its records.
+    pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>) -> Range<i64> {
+        self.append_from(id, batch, 0)
     }
 
     /// Like [`Self::append`], and skips the offsets below `offset_min`. The result includes them.
-    pub(super) fn append_from(
-        &mut self,
-        id: PartitionId,
-        batch: BatchView<'_>,
-        offset_min: i64,
-        position: u64,
-    ) -> Range<i64> {
+    pub(super) fn append_from(&mut self, id: PartitionId, batch: BatchView<'_>, offset_min: i64) -> Range<i64> {
         let partition = self.by_id.entry(id).or_insert(Partition::EMPTY);
         if !partition.has_space_for(batch) {
             self.chunks.seal(id, partition);
         }
         let before = partition.end();
-        if let Some(row) = partition.run_starts.record(before.end_offset, position) {
-            self.unstored_run_starts.insert((id, before.end_offset), row.clone());
-            self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
-        }
         partition.append(batch, before.end_offset.max(offset_min));
         if is_chunk_of_its_own(batch) {
             self.chunks.seal(id, partition);
@@ -237,7 +220,6 @@ impl Partitions {
             self.grown.remove(&id);
         }
         self.topic_deleted = true;
-        self.unstored_run_starts.retain(|(id, _), _| id.topic != topic);
         // Garbage collection deletes only the rows that it finds in the store. A checkpoint that a full disk has
         // rejected is committed later, perhaps after garbage collection, and would leave rows of this topic forever. So
         // each taken row gets a removal here.
@@ -279,11 +261,6 @@ impl Partitions {
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
-        for (_, key) in taken.keys.values().flatten().filter(|(table, _)| *table == tables::ORDER) {
-            if let Some(key) = PartitionId::from_key_with(key) {
-                self.unstored_run_starts.remove(&key);
-            }
-        }
         for (id, uncompacted) in taken.cleaned {
             let Some(partition) = self.by_id.get_mut(&id) else { continue };
             if let Some(Range { start, end }) = uncompacted {

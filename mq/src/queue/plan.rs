@@ -92,28 +92,6 @@ impl Store {
         scanned.map_err(|error| failed(id, &error))
     }
 
-    /// Returns the first rows of run starts that end above `offset`, each with its end. Run starts record the order of
-    /// appends across partitions.
-    pub(super) fn read_run_starts(
-        &self,
-        id: PartitionId,
-        offset: i64,
-        count: usize,
-    ) -> Result<Vec<(i64, Bytes)>, QueueError> {
-        let from = id.key_with(offset + 1);
-        let below = id.key_with(i64::MAX);
-        let mut found = Vec::new();
-        let scanned = self.rows.view().and_then(|view| {
-            view.scan(tables::ORDER, rows::between(&from, &below), &mut |key, row| {
-                if let Some((_, end)) = PartitionId::from_key_with(key) {
-                    found.push((end, Bytes::copy_from_slice(row)));
-                }
-                found.len() < count
-            })
-        });
-        scanned.map(|()| found).map_err(|error| failed(id, &error))
-    }
-
     /// Returns an offset below which all records are older than `timestamp_ms`.
     pub(super) fn offset_before(&self, id: PartitionId, timestamp_ms: i64) -> Result<i64, QueueError> {
         let from = id.key();

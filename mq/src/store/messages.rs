@@ -15,8 +15,8 @@ use super::{ShareQuery, TopicRanges};
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
     Appended, BrokerSettings, Bucket, Cleaner, Decided, Due, Fetch, FetchPlan, GroupLayout, NewTopic, OffsetQuery,
-    OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, TopicChange, TopicDefaults, TopicDescription,
-    consumer_group, share, tier, transaction,
+    OffsetsPlan, QueueError, Quotas, TopicChange, TopicDefaults, TopicDescription, consumer_group, share, tier,
+    transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -65,8 +65,6 @@ pub enum Query {
     },
     /// Finds what a member has to check in the bucket of tiered storage.
     TierChecks(tier::CheckQuery),
-    /// Finds the order in which the next records of these partitions were appended.
-    Order(Vec<OrderQuery>),
     /// Reports offsets for monitoring.
     Lag,
     /// Reads records, and waits for them up to the requested time.
@@ -123,8 +121,6 @@ pub enum QueueReply {
     TierChecks(Option<Box<tier::Checks>>),
     /// The result of a step of tiered storage. See [`tier::Op`].
     Tiered(Option<String>),
-    /// The plan that finds the total order.
-    Order(Result<OrderPlan, QueueError>),
     /// The offsets of topics and consumer groups, as this member sees them.
     Lag(Box<consumer_group::LagReport>),
     /// The size in bytes of each partition of each topic.

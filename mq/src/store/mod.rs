@@ -123,7 +123,6 @@ impl Engine for MqStore {
         tables::ABORTED_TRANSACTIONS,
         tables::OUTBOX,
         tables::SHARES,
-        tables::ORDER,
         tables::QUOTAS,
         tables::EXTENTS,
         tables::OBJECTS,
@@ -416,7 +415,6 @@ impl Engine for MqStore {
                 QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms).into())
             }
             Query::TierChecks(query) => QueueReply::TierChecks(queue.tier_checks(&query).map(Box::new)),
-            Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
             Query::Lag => {
                 let topics = queue.topics().map(|topic| (topic.name, topic.partitions));
                 let offsets = |topic: &str, index| queue.offsets(topic, index);

@@ -33,8 +33,8 @@ use crate::wire::{
 };
 use crate::{
     Append, Appended, BrokerChange, BrokerSettings, Cleaner, Cleanup, DeleteRecords, Due, Fetch, FetchPlan,
-    GroupLayout, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError, QuotaChange, Quotas, Release,
-    TopicChange, TopicDescription, tier,
+    GroupLayout, NewTopic, OffsetQuery, OffsetsPlan, QueueError, QuotaChange, Quotas, Release, TopicChange,
+    TopicDescription, tier,
 };
 
 /// A call to the queue whose response is a `T`.
@@ -206,10 +206,6 @@ pub fn list_offsets(queries: Vec<OffsetQuery>) -> QueueRead<OffsetsPlan> {
 /// Deletes the oldest records of partitions. The response has their new start offsets.
 pub fn delete_records(deletions: Vec<DeleteRecords>) -> QueueCall<ItemResults<i64>> {
     QueueCall::write(Op::DeleteRecords(deletions), |reply| unpack!(reply, QueueReply::StartOffsets(offsets) => offsets))
-}
-
-pub(crate) fn total_order(queries: Vec<OrderQuery>) -> QueueRead<Result<OrderPlan, QueueError>> {
-    QueueRead::new(Query::Order(queries), |reply| unpack!(reply, QueueReply::Order(plan) => plan))
 }
 
 /// The response has the size in bytes of each partition of each topic.

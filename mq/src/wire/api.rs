@@ -11,7 +11,6 @@ use super::codec::{DecodeError, Reader, Wire, Writer};
 use super::consumers::*;
 use super::describe::*;
 use super::groups::*;
-use super::order::*;
 use super::quotas::*;
 use super::records::*;
 use super::sasl::*;
@@ -149,9 +148,6 @@ apis! {
     90 DescribeShareGroupOffsets 0..=1,   0, DescribeShareGroupOffsetsRequest => DescribeShareGroupOffsetsResponse;
     91 AlterShareGroupOffsets 0..=0,   0, AlterShareGroupOffsetsRequest => AlterShareGroupOffsetsResponse;
     92 DeleteShareGroupOffsets 0..=0,   0, DeleteShareGroupOffsetsRequest => DeleteShareGroupOffsetsResponse;
-
-    // Triune's own.
-    20000 FetchOrder 0..=0,  99, FetchOrderRequest => FetchOrderResponse;
 }
 
 impl ApiKey {

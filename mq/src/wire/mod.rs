@@ -37,7 +37,6 @@ mod consumers;
 mod describe;
 mod error_code;
 mod groups;
-mod order;
 mod quotas;
 mod records;
 mod sasl;
@@ -84,7 +83,6 @@ pub use groups::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, SyncGroupRequest,
     SyncGroupRequestAssignment, SyncGroupResponse, TopicPartitions,
 };
-pub use order::{FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
 pub(crate) use quotas::*;
 pub use records::{
     AbortedTransaction, BatchIndexAndErrorMessage, FetchPartition, FetchPartitionResponse, FetchRequest, FetchResponse,

@@ -27,8 +27,8 @@ fn no_rows() -> Arc<dyn OrderedStore> {
 }
 
 fn tables() -> BTreeSet<Table> {
-    use tables::{CLEANUPS, ORDER, PRODUCERS, TIMES, TOTALS};
-    [TOTALS, tables::TOPICS, tables::PARTITIONS, PRODUCERS, TIMES, RECORDS, CLEANUPS, ORDER, META_TABLE].into()
+    use tables::{CLEANUPS, PRODUCERS, TIMES, TOTALS};
+    [TOTALS, tables::TOPICS, tables::PARTITIONS, PRODUCERS, TIMES, RECORDS, CLEANUPS, META_TABLE].into()
 }
 
 struct Replica {

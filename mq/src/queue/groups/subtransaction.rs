@@ -70,9 +70,6 @@ impl Subtransaction {
 }
 
 /// Builds a subtransaction. Consecutive records for one partition share a batch.
-///
-/// Records are not sorted by partition, because Triune's own request FetchOrder shows clients the order of appends
-/// across partitions.
 #[derive(Default)]
 pub(crate) struct Packer {
     subtransaction: Subtransaction,

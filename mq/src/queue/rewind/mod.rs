@@ -18,7 +18,6 @@
 
 use super::Queue;
 use super::groups::message::Message;
-use super::order::GAP_POSITION;
 use super::rows::PartitionId;
 use super::topics::Topic;
 use crate::gaps::Gaps;
@@ -135,7 +134,7 @@ impl Queue {
         let gap_start = self.partitions.get(id).end_offset();
         if gap_start < offset {
             let marker = Batch::of_gap(gap_start, timestamp_ms);
-            let gap = self.partitions.append_from(id, marker.view(), offset, GAP_POSITION);
+            let gap = self.partitions.append_from(id, marker.view(), offset);
             if self.records_rewinds {
                 self.partitions.record_gap(id, gap);
             }

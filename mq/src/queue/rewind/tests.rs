@@ -1,7 +1,7 @@
 //! What readers and producers of a partition with a gap see.
 
 use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, send, sequence, setup};
-use crate::{Append, Batch, Countback, DeleteRecords, NewTopic, OffsetTarget, OrderQuery, Plan, Queue, QueueError};
+use crate::{Append, Batch, Countback, DeleteRecords, NewTopic, OffsetTarget, Plan, Queue, QueueError};
 
 /// Returns the base offsets of the batches from `offset` to the end.
 fn read(queue: &mut Queue, mut offset: i64) -> Vec<i64> {
@@ -66,29 +66,6 @@ fn records_can_be_deleted_up_to_an_offset_in_the_gap() {
     assert_eq!(queue.delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(9) }), Ok(9));
     (0..2).for_each(|_| restart(&mut queue));
     assert_eq!(read(&mut queue, 9), [JUMP + 1, JUMP + 2]);
-}
-
-#[test]
-fn the_total_order_continues_after_the_gaps() {
-    let (mut queue, _) = setup();
-    let write = |queue: &mut Queue| [1, 0, 1].map(|it| (it as usize, append(queue, it, &[record(1)])));
-    let before = write(&mut queue);
-    rewind(&mut queue, 0);
-    let appended = [before, write(&mut queue)].concat();
-    restart(&mut queue);
-    let (mut offsets, mut read) = ([0; 2], Vec::new());
-    while offsets != [JUMP + 3, JUMP + 5] {
-        let queries = [0, 1].map(|it| OrderQuery { topic: "t".into(), partition: it, offset: offsets[it as usize] });
-        let runs = queue.total_order(&queries).unwrap().finish().unwrap();
-        assert!(!runs.is_empty(), "stuck at {offsets:?}");
-        for run in runs {
-            offsets[run.query] = run.offsets.end;
-            read.extend(
-                appended.iter().copied().filter(|(it, offset)| *it == run.query && run.offsets.contains(offset)),
-            );
-        }
-    }
-    assert_eq!(read, appended);
 }
 
 #[test]

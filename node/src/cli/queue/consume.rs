@@ -2,7 +2,7 @@
 //!
 //! It reads with `read_committed`, so it skips aborted transactions and stops at the oldest open one.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, StdoutLock, Write};
 use std::ops::Range;
 
@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use clap::Args;
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
-use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchTopic};
+use triune_mq::wire::{FetchPartition, FetchTopic};
 use triune_mq::{Batch, RawRecord, calls};
 
-use super::client::{Brokers, Client, Partition, Rejected, check, may_succeed_elsewhere, select_partitions};
+use super::client::{Brokers, Client, Partition, Rejected, may_succeed_elsewhere, select_partitions};
 use super::json;
 use crate::progress::{self, Unit};
 
@@ -30,9 +30,6 @@ pub(crate) struct Options {
     /// Wait for new records instead of stopping at the end
     #[arg(short, long)]
     follow: bool,
-    /// Print the records of all partitions in the order in which they were appended. The partitions must be in one group
-    #[arg(long)]
-    total_order: bool,
     /// Stop after this many records
     #[arg(long)]
     count: Option<u64>,
@@ -72,7 +69,7 @@ struct Cursor {
     /// The offset at which the next fetch begins.
     fetched_end: i64,
     /// The batches that are fetched, but not printed yet.
-    batches: VecDeque<Batch>,
+    batches: Vec<Batch>,
 }
 
 struct Printer {
@@ -84,7 +81,7 @@ struct Printer {
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let Options { topics, partition, offset, follow, total_order, count, layout, brokers } = options;
+    let Options { topics, partition, offset, follow, count, layout, brokers } = options;
     let mut client = Client::new(brokers)?;
     let mut cursors = BTreeMap::new();
     let mut available = if follow { u64::MAX } else { 0 };
@@ -97,7 +94,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
             if !follow {
                 available = available.saturating_add(client.count_offsets(&name, wanted.clone())?.unsigned_abs());
             }
-            cursors.insert(name, Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
+            cursors.insert(name, Cursor { wanted, fetched_end: start, batches: Vec::new() });
         }
     }
 
@@ -108,72 +105,28 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let bar =
         if is_to_file { progress::bar("consuming", Unit::Count("records"), total) } else { ProgressBar::hidden() };
     let printer = Printer { output: BufWriter::new(io::stdout().lock()), layout, bar, records_max };
-    Consumer { client, cursors, printer, is_idle: false }.run(total_order)
+    Consumer { client, cursors, printer, is_idle: false }.run()
 }
 
 impl Consumer {
-    fn run(mut self, total_order: bool) -> anyhow::Result<()> {
+    fn run(mut self) -> anyhow::Result<()> {
         loop {
-            self.cursors.retain(|_, cursor| cursor.next_offset() < cursor.wanted.end);
+            self.cursors.retain(|_, cursor| cursor.fetched_end < cursor.wanted.end);
             // `records_max` counts offsets. In a compacted topic some have no record, so the cursors can end first.
             if self.cursors.is_empty() || self.printer.is_done() {
                 return Ok(());
             }
-            if total_order {
-                self.print_in_total_order()?;
-            } else {
-                self.fetch()?;
-                for (name, cursor) in &mut self.cursors {
-                    cursor.print(name, i64::MAX, &mut self.printer)?;
-                }
+            self.fetch()?;
+            for (name, cursor) in &mut self.cursors {
+                cursor.print(name, &mut self.printer)?;
             }
             self.printer.output.flush()?;
         }
     }
 
-    /// Fetches the append order of the next records, and prints them in it. The response lists partitions, each with
-    /// the offset up to which its records come next.
-    fn print_in_total_order(&mut self) -> anyhow::Result<()> {
-        let names: Vec<_> = self.cursors.keys().cloned().collect();
-        let partitions = self.cursors.iter().map(|((topic, partition), cursor)| FetchOrderPartition {
-            topic: topic.clone(),
-            partition: *partition,
-            offset: cursor.next_offset(),
-        });
-        let request = FetchOrderRequest { partitions: partitions.collect() };
-        let mut runs = Vec::new();
-        // A total order exists only within one replicated log, so the replicas of the first partition have them all.
-        self.client.at_replicas(names.iter().take(1).cloned().collect(), |client, first| {
-            let response = client.call(&request)?;
-            runs = response.runs;
-            match check(response.error_code, response.error_message).context("cannot read in total order") {
-                Err(error) if may_succeed_elsewhere(response.error_code) => {
-                    Ok(first.iter().cloned().zip([error]).collect())
-                }
-                result => result.map(|()| Rejected::new()),
-            }
-        })?;
-        if runs.is_empty() {
-            // Nothing is left to print. A fetch waits for new records, which keeps this loop from spinning.
-            return self.fetch();
-        }
-        for run in runs {
-            let name = names.get(run.index as usize).context(UNEXPECTED_PARTITION)?;
-            while let Some(cursor) = self.cursors.get_mut(name).filter(|_| !self.printer.is_done()) {
-                cursor.print(name, run.end_offset, &mut self.printer)?;
-                if cursor.fetched_end >= run.end_offset.min(cursor.wanted.end) {
-                    break;
-                }
-                self.fetch()?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Fetches more of each partition whose batches are all printed.
+    /// Fetches the next batches of each partition.
     fn fetch(&mut self) -> anyhow::Result<()> {
-        let wanted =
-            Vec::from_iter(self.cursors.iter().filter(|(_, it)| it.needs_fetch()).map(|(name, _)| name.clone()));
+        let wanted = Vec::from_iter(self.cursors.keys().cloned());
         let ends = |cursors: &Cursors| Vec::from_iter(cursors.values().map(|cursor| cursor.fetched_end));
         let count = wanted.len();
         let before = ends(&self.cursors);
@@ -231,17 +184,9 @@ fn fetch(
 }
 
 impl Cursor {
-    fn next_offset(&self) -> i64 {
-        self.batches.front().map_or(self.fetched_end, Batch::base_offset).max(self.wanted.start)
-    }
-
-    fn needs_fetch(&self) -> bool {
-        self.batches.is_empty() && self.fetched_end < self.wanted.end
-    }
-
-    /// Prints the batches that begin below `end_offset`.
-    fn print(&mut self, name: &Partition, end_offset: i64, printer: &mut Printer) -> anyhow::Result<()> {
-        while let Some(batch) = self.batches.pop_front_if(|batch| batch.base_offset() < end_offset) {
+    /// Prints the batches that are fetched.
+    fn print(&mut self, name: &Partition, printer: &mut Printer) -> anyhow::Result<()> {
+        for batch in self.batches.drain(..) {
             let hint = || format!("cannot print offset {} of partition {} of {}", batch.base_offset(), name.1, name.0);
             let mut records = batch.records().with_context(hint)?;
             records.retain(|record| self.wanted.contains(&record.offset));

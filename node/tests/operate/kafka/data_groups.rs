@@ -99,7 +99,7 @@ fn the_command_line_finds_each_partition(cluster: &Cluster, away: usize) {
     triune(&format!("topic create later --set triune.delay.target=t --set triune.group={}", 2000 + away), "");
     triune("produce t", "first\n");
     triune(&format!("produce later -H {DELIVER_AT_HEADER}=1"), "second\n");
-    assert_eq!(triune("consume t --total-order --follow --count 2", ""), "first second");
+    assert_eq!(triune("consume t --follow --count 2", ""), "first second");
     triune("consumer-group reset g t --to earliest", "");
     assert!(triune("consumer-group describe g", "").ends_with("t 0 0 2 2"));
 }

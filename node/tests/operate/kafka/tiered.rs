@@ -43,7 +43,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     client = connect(&cluster, 0);
     (0..3).for_each(|member| assert_eq!(read(&mut connect(&cluster, member), "tiered", 6), values));
     assert!(fetched_bytes(&cluster) >= 6 * value(0).len());
-    assert!(command(&cluster, "consume tiered --total-order --count 1", "").unwrap().starts_with("0000"));
+    assert!(command(&cluster, "consume tiered --count 1", "").unwrap().starts_with("0000"));
     assert!(page(&cluster, "/topic?name=tiered&offset=0").contains("<code>1111"));
     command(&cluster, "consumer-group reset g tiered --to @0", "").unwrap();
     super::settings::alter(&mut client, (RESOURCE_GROUP, "own"), "share.auto.offset.reset=earliest")

@@ -8,7 +8,7 @@ pub mod client;
 mod corruption;
 mod data_groups;
 mod deleted;
-mod extensions;
+mod delays;
 mod known_bugs;
 mod large;
 mod late;

@@ -7,15 +7,19 @@
 use triune_storage::{Index, StoreError};
 
 use super::budget::Budget;
-use super::error::{ApplyError, CompactError, LeaseGrantError, NoRejection, PutError, TxnError};
-use super::op::{CompactOp, DeleteRangeOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, PutOp, TxnOp};
-use super::outcome::{
-    Applied, CompactResult, DeleteRangeResult, Events, LeaseCheckpointResult, LeaseGrantResult, PutResult, TxnResult,
-};
+use super::error::{ApplyError, CompactError, LeaseGrantError, PutError};
+use super::op::{CompactOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, PutOp};
+use super::outcome::{Applied, CompactResult, Events, LeaseCheckpointResult, LeaseGrantResult, PutResult};
 use super::store::{Store, Write};
-use super::write::{DeleteWrite, TxnWrite, WriteStep};
 #[cfg(test)]
 use super::{error::LeaseRevokeError, op::LeaseRevokeOp, outcome::LeaseRevokeResult, write::RevokeWrite};
+#[cfg(feature = "testing")]
+use super::{
+    error::{NoRejection, TxnError},
+    op::{DeleteRangeOp, TxnOp},
+    outcome::{DeleteRangeResult, TxnResult},
+    write::{DeleteWrite, TxnWrite, WriteStep},
+};
 
 /// The result of applying a logged operation.
 pub type ApplyResult<T, E> = Result<Applied<T>, ApplyError<E>>;
@@ -40,6 +44,7 @@ impl Store {
     ///
     /// # Errors
     /// If the underlying store fails.
+    #[cfg(feature = "testing")]
     pub fn apply_delete_range(
         &mut self,
         index: Index,
@@ -58,6 +63,7 @@ impl Store {
     ///
     /// # Errors
     /// [`TxnError`], or a storage error.
+    #[cfg(feature = "testing")]
     pub fn apply_txn(&mut self, index: Index, op: &TxnOp) -> ApplyResult<TxnResult, TxnError> {
         let mut write = TxnWrite::new(self, index, op.clone());
         self.apply_whole(|store, budget| {
@@ -203,6 +209,7 @@ impl Store {
         self.seal(index, &[TAG_REVOKE, id]);
     }
 
+    #[cfg(feature = "testing")]
     fn apply_whole<T, E: std::error::Error>(
         &mut self,
         step: impl FnOnce(&mut Self, &mut Budget) -> WriteStep<T, E>,

@@ -91,6 +91,7 @@ impl LeaseTable {
 
     /// Whether the table is empty.
     #[must_use]
+    #[cfg(feature = "testing")]
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }

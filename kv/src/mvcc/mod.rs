@@ -76,22 +76,20 @@ pub use watch::{CancelReason, Outgoing, WATCH_ID_NONE, WatchCreate, WatchId, Wat
 #[cfg(test)]
 pub(crate) use apply::ApplyResult;
 pub(crate) use budget::Budget;
-pub(crate) use check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn, floor_ttl};
+pub(crate) use check_request::{
+    RequestLimits, check_delete_range, check_put, check_range, check_sequence, check_txn, floor_ttl,
+};
+pub(crate) use deletion::DeletedKvs;
 pub(crate) use error::LeaseRevokeError;
+pub(crate) use hash::HashWalk;
 pub(crate) use lease::{LeaseClock, Renewal};
 pub(crate) use outcome::{Applied, HashKv};
+pub(crate) use range::{RangeScan, RangeStep};
 #[cfg(test)]
 pub(crate) use store::FlushBatch;
-pub(crate) use store::{FlushToken, Store, StoreLimits};
+pub(crate) use store::{FlushToken, HistoryPin, Store, StoreLimits};
+pub(crate) use txn::TxnScan;
 pub(crate) use watch::{StreamKey, WatchLimits, WatcherHub};
 #[cfg(test)]
 pub(crate) use write::WriteStep;
-
-pub(crate) use self::{check_request::check_sequence, hash::HashWalk};
-pub(crate) use self::{
-    deletion::DeletedKvs,
-    range::{RangeScan, RangeStep},
-    store::HistoryPin,
-    txn::TxnScan,
-    write::{DeleteWrite, RevokeWrite, TxnWrite},
-};
+pub(crate) use write::{DeleteWrite, RevokeWrite, TxnWrite};

@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreView};
 
 use super::digest::Digest;
 use super::error::OpenError;
@@ -285,13 +285,6 @@ impl Store {
     #[must_use]
     pub const fn leases(&self) -> &LeaseTable {
         &self.leases
-    }
-
-    /// The tables that a snapshot contains. To install one, import it into an empty store and open that; see
-    /// `WatcherHub::resync`.
-    #[must_use]
-    pub const fn tables(&self) -> [Table; 3] {
-        [self.tables.revisions, self.tables.leases, self.tables.meta]
     }
 
     /// Protects a read that runs in slices from later compactions. Take the pin before the next entry is applied.

@@ -68,6 +68,7 @@ macro_rules! apis {
 
         impl Request {
             /// Appends the request as a frame, like [`Writer::request`].
+            #[cfg(feature = "testing")]
             pub fn encode(&self, version: i16, correlation_id: i32, client_id: &str, writer: &mut Writer) {
                 match self {
                     $(Self::$name(body) => writer.request(version, correlation_id, client_id, body),)*

@@ -62,6 +62,7 @@ impl Store {
     ///
     /// # Errors
     /// [`RangeError::Compacted`], [`RangeError::FutureRev`], or a storage error.
+    #[cfg(feature = "testing")]
     pub fn range(&self, op: &RangeOp) -> Result<RangeResult, RangeError> {
         let mut scan = self.range_begin(op.clone(), usize::MAX)?;
         loop {

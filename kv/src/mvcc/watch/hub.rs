@@ -270,6 +270,7 @@ impl WatcherHub {
 
     /// Takes about `budget_bytes` of what a stream has to send. Call it when the client can accept more. Returns at
     /// least one response if there is one, and never a part of a revision.
+    #[cfg(feature = "testing")]
     pub fn poll(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Vec<WatchResponse> {
         self.take(stream, store, budget_bytes).into_responses()
     }

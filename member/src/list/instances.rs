@@ -24,8 +24,7 @@ use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest, Notice, Op, Origin,
     Outcome, Query, Reply, Setup, id_of,
 };
-use crate::system::UserStore;
-use crate::users::{Account, Principal};
+use crate::users::Account;
 
 /// The stores of one group.
 #[derive(Debug)]
@@ -89,23 +88,11 @@ impl Stores {
         }
     }
 
-    /// Checks a user's permissions for a write. That happens at apply, so a revocation also stops the writes in flight.
-    pub(crate) fn authorize_ops<'a>(
+    pub(crate) fn may_apply<'a>(
         &self,
-        principal: &Principal,
+        account: &Account,
         ops: impl IntoIterator<Item = &'a Op>,
     ) -> Result<(), RequestError> {
-        let mut verdict = Ok(());
-        let authorized = self.authorize(principal, |account| {
-            verdict = self.may_apply_all(account, ops);
-            verdict.is_ok()
-        });
-        // A store's own rejection names the resource, so it takes precedence.
-        verdict?;
-        authorized
-    }
-
-    fn may_apply_all<'a>(&self, account: &Account, ops: impl IntoIterator<Item = &'a Op>) -> Result<(), RequestError> {
         for op in ops {
             let store = self.find(op.store()).or(Err(AuthError::PermissionDenied))?;
             store.may_apply(account, op)?;
@@ -113,12 +100,8 @@ impl Stores {
         Ok(())
     }
 
-    pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), RequestError> {
-        // A continuation fetches the next part of a read, whose first query has passed this check.
-        if query.is_continuation() {
-            return Ok(());
-        }
-        self.authorize(principal, |account| self.find(query.store).is_ok_and(|store| store.may_read(account, query)))
+    pub(crate) fn may_read(&self, account: &Account, query: &Query) -> bool {
+        self.find(query.store).is_ok_and(|store| store.may_read(account, query))
     }
 
     pub(crate) fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
@@ -302,11 +285,6 @@ impl Stores {
         if let Ok(store) = self.find_mut(store) {
             store.conclude(outbox, id);
         }
-    }
-
-    /// Checks a principal against the user table, which only group 0 has.
-    fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), RequestError> {
-        Ok(self.get::<UserStore>().ok_or(AuthError::PermissionDenied)?.accounts.authorize(principal, allowed)?)
     }
 
     fn find(&self, store: u32) -> Result<&dyn Instance, RequestError> {

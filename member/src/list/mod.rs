@@ -29,7 +29,6 @@ use crate::format::command::{
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
 use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply, RestoredGroup};
-use crate::system::{SystemStore, UserStore};
 use crate::users::Principal;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.
@@ -48,13 +47,12 @@ pub(crate) enum Field {
     Preparing(u32),
 }
 
-impl Default for StoreList {
-    fn default() -> Self {
-        Self(Arc::new([])).with::<SystemStore>(()).with::<UserStore>(())
-    }
-}
-
 impl StoreList {
+    /// Returns a list without even the built-in stores, which `default` adds.
+    pub(crate) fn empty() -> Self {
+        Self(Arc::new([]))
+    }
+
     /// Adds the store `E`.
     ///
     /// # Panics
@@ -311,6 +309,7 @@ const MEMBER_NUMBERS: [u32; 1] = [16];
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::system::UserStore;
 
     #[test]
     #[should_panic = "is taken"]

@@ -6,6 +6,7 @@
 //!
 //! This store adds each result to the group's hash chain, so that diverging members have different digests.
 
+mod authorize;
 pub mod initial_placement;
 mod membership;
 pub mod op;
@@ -31,6 +32,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::META_TABLE;
 use crate::ids::Ticket;
+use crate::list::StoreList;
 use crate::rng::mix;
 use crate::status::{AlarmKind, Status};
 use crate::store::{
@@ -45,6 +47,12 @@ pub(crate) use record::{FormedMember, Intent, first_records};
 pub use tables::System;
 pub(crate) use tables::{alarm_number, member_table};
 pub use user_store::{UserEvent, UserQuery, UserReply, UserStore};
+
+impl Default for StoreList {
+    fn default() -> Self {
+        Self::empty().with::<SystemStore>(()).with::<UserStore>(())
+    }
+}
 
 /// A read of the system tables.
 #[derive(Clone, Debug, PartialEq, Eq)]

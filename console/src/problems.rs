@@ -5,8 +5,8 @@
 
 use triune_cache::store::limits::MARK_BYTES;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
+use triune_member::limits::memory;
 use triune_member::limits::{Level, Usage};
-use triune_member::memory;
 use triune_member::recovery::ArchiveStatus;
 use triune_member::recovery::archive::ClusterRole;
 use triune_txn::source;

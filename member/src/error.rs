@@ -204,7 +204,7 @@ pub enum RequestError {
     /// A quota is reached, or too many disks are full.
     #[error("no space")]
     NoSpace,
-    /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and
+    /// A member that would apply this write is [short of memory](crate::limits::memory). Nothing was changed; delete data and
     /// retry.
     #[error("a member is near its memory budget; delete data, or raise --memory-budget")]
     NoMemory,

@@ -21,40 +21,26 @@
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
 pub mod api;
-mod bootstrap;
-pub mod calls;
-mod client_error;
 pub mod codec;
-pub mod cut;
 mod error;
 pub mod format;
 mod handle;
 pub mod host;
 mod ids;
 pub mod limits;
-mod list;
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 mod machine;
-pub mod memory;
 #[cfg(feature = "mutants")]
 mod mutants;
 pub mod placement;
-mod protocols;
 mod random;
 pub mod recovery;
-mod replica;
-mod rewind;
-mod rng;
 pub mod settings;
-pub mod sizes;
 mod state_files;
-mod status;
 pub mod store;
 pub mod system;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod time;
-mod timeline;
 pub mod users;
 mod value;
 mod version;
@@ -62,16 +48,16 @@ mod version;
 pub use triune_storage as storage;
 pub use triune_transport as transport;
 
-pub use client_error::{DecodeError, Error, ErrorKind};
 pub use error::BoxError;
+pub use handle::error::{DecodeError, Error, ErrorKind};
 pub use handle::{
     CallBuilder, CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PendingCall,
-    PlainHandle, Port, PortError, Pulse, Stages, Stopwatch, Topology, View, Watchdog, clock,
+    PlainHandle, Port, PortError, Pulse, Stages, Stopwatch, Topology, View, Watchdog, calls, clock,
 };
-pub use list::{StoreList, StoredState};
+pub use machine::protocols::{ProtocolKind, Protocols};
 #[cfg(feature = "mutants")]
 pub use mutants::Mutant;
-pub use protocols::{ProtocolKind, Protocols};
+pub use store::list::{StoreList, StoredState};
 pub use version::ClusterVersion;
 
 #[cfg(doctest)]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use triune_member::memory::MemoryBudget;
+use triune_member::limits::REQUEST_BYTES_CEILING;
+use triune_member::limits::memory::MemoryBudget;
 use triune_member::settings::{Invalid, Parsed, duration, shared, size};
-use triune_member::sizes::REQUEST_BYTES_CEILING;
 
 use crate::model::bindings::Bindings;
 use crate::model::classes::{Class, Classes, DATABASES};

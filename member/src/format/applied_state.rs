@@ -12,12 +12,12 @@ use triune_consensus::{Configuration, Quorums, SnapshotDescriptor};
 use triune_storage::{Index, Position, StoreView, Table};
 use triune_transport::NodeId;
 
-use crate::cut::Fence;
 use crate::error::{OlderFormat, StateError};
+use crate::format::cut::Fence;
+use crate::format::rewind::PendingRewind;
+use crate::format::time::Time;
 use crate::limits::LoggedLimits;
-use crate::rewind::PendingRewind;
-use crate::rng::mix;
-use crate::time::Time;
+use crate::random::mix;
 use crate::version::ClusterVersion;
 
 /// Holds the applied state, under the key `mark`. In group 0, the system tables use the other keys.
@@ -68,7 +68,7 @@ pub(crate) struct AppliedState {
     pub(crate) wall_offset_ms: Option<i64>,
     /// Set from a restore or a forced recovery until the next command, which notifies the stores.
     pub(crate) rewind: Option<PendingRewind>,
-    /// Whether the cluster was created with [short revisions](crate::rewind). Only group 0 has revisions.
+    /// Whether the cluster was created with [short revisions](crate::format::rewind). Only group 0 has revisions.
     pub(crate) has_short_revisions: bool,
     /// Whether another cluster is taking over, so that this group rejects all clients.
     pub(crate) is_fenced: bool,

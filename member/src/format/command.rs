@@ -22,7 +22,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, message, skip_field};
 use triune_transport::GroupId;
 
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::ids::CommandId;
 use crate::limits::LoggedLimits;
 use crate::version::ClusterVersion;

@@ -21,7 +21,7 @@ use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 
 use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY, SESSION_TABLE};
 use crate::error::StateError;
-use crate::rewind::PendingRewind;
+use crate::format::rewind::PendingRewind;
 use crate::version::ClusterVersion;
 
 /// The cluster version to which [`detach`] raises older rows.

@@ -22,7 +22,7 @@ use super::applied_state::{applied_descriptor, check_format};
 use crate::error::{OlderFormat, StateError};
 
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
-pub const ROW_BYTES_MAX: usize = crate::sizes::MESSAGE_BYTES_MAX;
+pub const ROW_BYTES_MAX: usize = crate::limits::MESSAGE_BYTES_MAX;
 
 /// A block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
@@ -357,7 +357,7 @@ mod tests {
             block.put_u32_le(u32::try_from(value_bytes).unwrap());
             Reader::new(tables()).push(&block, &mut StoreBatch::default())
         };
-        assert!(read_row_header(crate::sizes::REQUEST_BYTES_CEILING + 64).is_ok());
+        assert!(read_row_header(crate::limits::REQUEST_BYTES_CEILING + 64).is_ok());
         assert!(matches!(read_row_header(ROW_BYTES_MAX + 1), Err(ReadError::Row)));
     }
 

@@ -34,7 +34,7 @@ use super::gauges::Gauges;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
 use crate::api::{Header, Output, Reply, Request, RequestError, RequestId, Resend, Status, Timeline, WaitPolicy};
-use crate::calls::{self, TypedCall};
+use crate::handle::calls::{self, TypedCall};
 use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;

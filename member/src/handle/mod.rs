@@ -1,13 +1,16 @@
 //! How the tasks of a process call its member, and what they learn from it.
 //!
-//! The [`MemberClient`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are
-//! parts of the member client: the cluster's time, the use of limits, disconnect detection, the stages of requests, the
-//! access to the state files, and the watchdog of the health checks.
+//! The [`MemberClient`] carries every call, and a [`Handle`] gives it the types of one store. [`calls`] has the calls to
+//! the member itself, and `error` the error of all typed clients. The other modules are parts of the member client: the
+//! cluster's time, the use of limits, disconnect detection, the stages of requests, the access to the state files, and
+//! the watchdog of the health checks.
 
+pub mod calls;
 mod catch_up;
 mod client;
 pub mod clock;
 mod disconnect;
+pub(crate) mod error;
 mod files;
 mod gauges;
 mod relay;

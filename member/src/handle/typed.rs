@@ -10,7 +10,7 @@ use triune_transport::GroupId;
 
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
-use crate::client_error::{Error, ErrorKind};
+use crate::handle::error::{Error, ErrorKind};
 use crate::store::{LeaderState, Plain, PlainReply, PlainStore, PlainWrite};
 use crate::users::Principal;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::memory::{ALLOCATED, measure};
-use crate::memory::MemoryBudget;
+use crate::limits::memory::MemoryBudget;
 
-/// Wraps the application's global allocator, and counts its bytes for the [memory budget](crate::memory).
+/// Wraps the application's global allocator, and counts its bytes for the [memory budget](crate::limits::memory).
 ///
 /// It is optional. Without it, a member rejects writes later, and accepts them again only when whole pages are free.
 ///

@@ -5,7 +5,7 @@
 //!
 //! | this member | requests | and gets |
 //! |---|---|---|
-//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `crate::bootstrap` |
+//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `crate::system::bootstrap` |
 //! | was added to a cluster | `Join` | the member table |
 //! | is known to its cluster under a lost disk | `Replace` | the member table |
 
@@ -26,14 +26,14 @@ use super::data_dir;
 use super::end::End;
 use super::settings::Settings;
 use crate::api::RequestError;
-use crate::bootstrap::{
+use crate::handle::MemberClient;
+use crate::handle::calls;
+use crate::recovery::restore;
+use crate::system::MemberRecord;
+use crate::system::bootstrap::{
     Announcement, BootstrapState, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
-use crate::calls;
-use crate::handle::MemberClient;
-use crate::recovery::restore;
-use crate::system::MemberRecord;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,14 +25,14 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::settings::Settings;
-use crate::bootstrap::list_hash;
 use crate::error::{GlobalGroups, OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
 use crate::ids::FIRST_GROUP;
-use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::restore;
 use crate::state_files::{OnLostState, StateFiles, has_unknown_rows, read_state};
+use crate::store::list::StoreList;
 use crate::system::MemberRecord;
+use crate::system::bootstrap::list_hash;
 use crate::system::initial_placement::Share;
 use crate::version::ClusterVersion;
 

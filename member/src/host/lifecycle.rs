@@ -40,11 +40,11 @@ use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::{BoxError, with_causes};
 use crate::handle::clock::{boot_time, wall_ms};
 use crate::handle::{MemberClient, Port as _, Pulse};
+use crate::limits::{MESSAGE_BYTES_MAX, backlog_bytes_max};
 use crate::machine::Member;
 use crate::random::random_id;
 use crate::recovery::archiver::{self, Archiver};
 use crate::recovery::backup;
-use crate::sizes::{MESSAGE_BYTES_MAX, backlog_bytes_max};
 use crate::store::Event;
 use crate::system::{UserEvent, UserStore};
 

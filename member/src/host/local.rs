@@ -334,8 +334,8 @@ mod tests {
 
     use super::*;
     use crate::api::{Call, Consistency};
-    use crate::calls;
     use crate::handle::Handle;
+    use crate::handle::calls;
     use crate::system::UserStore;
     use crate::users::Op;
 

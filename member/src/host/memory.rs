@@ -1,6 +1,6 @@
 //! Determines the process's memory limit, and reports its memory usage to the member.
 //!
-//! The member's core decides from these reports which writes to reject. See [`crate::memory`].
+//! The member's core decides from these reports which writes to reject. See [`crate::limits::memory`].
 
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::port::MemberPort;
 use super::process;
 use crate::api::Request;
 use crate::handle::Port as _;
-use crate::memory::{MemoryBudget, MemoryUse};
+use crate::limits::memory::{MemoryBudget, MemoryUse};
 
 /// The bytes that the process has allocated. An application's global allocator keeps it up to date.
 ///

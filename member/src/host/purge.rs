@@ -197,7 +197,7 @@ mod tests {
     use triune_storage::MemDisk;
 
     use super::*;
-    use crate::list::StoreList;
+    use crate::store::list::StoreList;
 
     const INTERVAL: Duration = Duration::from_secs(24);
 

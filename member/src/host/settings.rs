@@ -10,8 +10,8 @@ use triune_storage::DiskMode;
 
 use super::memory::available_memory;
 use crate::limits::LimitValues;
-use crate::memory::MemoryBudget;
-use crate::protocols::Protocols;
+use crate::limits::memory::MemoryBudget;
+use crate::machine::protocols::Protocols;
 use crate::settings::{
     Invalid, Parsed, boolean, duration, duration_from_1s, local, optional_duration, positive, positive_duration,
     shared, size,

@@ -21,10 +21,10 @@ use super::process::raise_open_files_max;
 use super::settings::Settings;
 use crate::handle::{Handle, MemberClient, PlainHandle, Relay};
 use crate::limits::Limit;
-use crate::list::StoreList;
 use crate::machine::MemberLimits;
 use crate::recovery::backup::Backups;
 use crate::recovery::{ArchiveSettings, restore};
+use crate::store::list::StoreList;
 use crate::store::{LeaderState, Plain, PlainStore};
 use crate::system::ClientAddrs;
 

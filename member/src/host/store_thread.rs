@@ -44,9 +44,9 @@ use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
 use crate::error::StateError;
 use crate::handle::clock::wall_ms;
 use crate::handle::{FileJob, FileJobs, Port, View};
-use crate::list::StoredState;
-use crate::memory::MemoryBudget;
+use crate::limits::memory::MemoryBudget;
 use crate::state_files::StateFiles;
+use crate::store::list::StoredState;
 
 /// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
 const JOBS_MAX: usize = 4_096;

@@ -9,10 +9,10 @@ use triune_consensus::{Config, Recovered};
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
-use crate::cut::ArchiveMode;
+use crate::format::cut::ArchiveMode;
 use crate::limits::{self, LimitValues};
-use crate::list::StoreList;
-use crate::protocols::Protocols;
+use crate::machine::protocols::Protocols;
+use crate::store::list::StoreList;
 use crate::system::{ClientAddrs, FormedMember};
 use crate::version::ClusterVersion;
 

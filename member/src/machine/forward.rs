@@ -15,12 +15,12 @@ use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
 use triune_transport::{Channel, GroupId};
 
 use super::peer_status::PeerStatus;
-use crate::cut::CutPoint;
 use crate::format::command::{Command, ControlOp, Envelope};
+use crate::format::cut::CutPoint;
 use crate::ids::CommandId;
-use crate::list::StoreList;
 use crate::placement::Transferred;
 use crate::store::LeaderRequest;
+use crate::store::list::StoreList;
 use crate::version::ClusterVersion;
 
 /// A message from one member to another. The frame's header names the group that it concerns.

@@ -22,7 +22,9 @@ pub(crate) mod data_log;
 pub(crate) mod forward;
 mod frontend;
 mod peer_status;
+pub(crate) mod protocols;
 mod queues;
+mod replica;
 mod replicator;
 mod state;
 
@@ -38,8 +40,8 @@ use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos,
 use crate::api::{FIRST_GROUP, Fatal, Output, Request, RequestError};
 use crate::error::StateError;
 use crate::ids::is_data_group;
-use crate::list::StoredState;
 use crate::placement::Placement;
+use crate::store::list::StoredState;
 use crate::store::{Engine, Setup};
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, UserStore, first_records};

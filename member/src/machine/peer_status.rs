@@ -3,7 +3,7 @@
 use triune_transport::{Nanos, NodeId};
 
 use crate::api::{Condition, DiskLevel, MemoryLevel, ReplicaProgress};
-use crate::time::{Report, Time};
+use crate::format::time::{Report, Time};
 
 /// A member's report to one peer. Each replaces the previous one, so a lost one needs no retransmission.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -28,15 +28,15 @@ use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, ResourcePressure, Status,
     StoreFile, Timeline, WaitPolicy,
 };
-use crate::cut::Fence;
 use crate::format::command::Command;
+use crate::format::cut::Fence;
+use crate::format::time::{Report, Time};
 use crate::ids::{CommandId, Ticket};
-use crate::list::StoredState;
-use crate::memory::MemoryUse;
+use crate::limits::memory::MemoryUse;
 use crate::placement::{Placement, Transferred};
+use crate::store::list::StoredState;
 use crate::store::{Input, LeaderRequest, Op, Query};
 use crate::system::MemberRecord;
-use crate::time::{Report, Time};
 use crate::users::Principal;
 use crate::version::ClusterVersion;
 

@@ -37,7 +37,7 @@ use triune_transport::{GroupId, NodeId};
 
 pub use self::status::{GroupPlacement, PlacementStatus, Transferred, Wait};
 pub use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
-use crate::rng::mix;
+use crate::random::mix;
 
 /// The placement table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -15,7 +15,7 @@ pub struct PlacementStatus {
     pub throttle: Throttle,
     /// Whether the planner wants no further move or change of a preferred leader, and none is in progress.
     pub is_balanced: bool,
-    /// The memory that each member can take before it is [short](crate::memory), as it has last reported.
+    /// The memory that each member can take before it is [short](crate::limits::memory), as it has last reported.
     pub spare_memory_bytes: BTreeMap<NodeId, u64>,
 }
 

@@ -9,7 +9,7 @@
 //! | [`standby`] | follows an archive until it is promoted |
 //! | [`forced`] | turns a surviving member into a new cluster |
 //!
-//! Two steps run inside the member's core: it takes the archive's [cuts](crate::cut), and makes revisions and offsets
+//! Two steps run inside the member's core: it takes the archive's [cuts](crate::format::cut), and makes revisions and offsets
 //! [jump](crate::store::Jump) after a recovery.
 
 pub mod archive;

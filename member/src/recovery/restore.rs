@@ -29,8 +29,8 @@ use super::archive::Manifest;
 use crate::api::FIRST_GROUP;
 use crate::error::{BoxError, GlobalGroups, OlderFormat, StateError, with_causes};
 use crate::format::restore::{self, Rewind};
-use crate::list::{StoreList, StoredState};
 use crate::state_files::StateFiles;
+use crate::store::list::{StoreList, StoredState};
 use crate::system::initial_placement::{self, RestoreScope, Share};
 use crate::version::ClusterVersion;
 

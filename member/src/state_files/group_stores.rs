@@ -13,7 +13,7 @@ use triune_storage::{Disk, DiskError, OrderedStore, StateFile, StoreBatch, Store
 use triune_transport::GroupId;
 
 use crate::format::shared::{self, GroupRows};
-use crate::list::StoreList;
+use crate::store::list::StoreList;
 
 /// A state file and the rows that it wraps.
 #[derive(Debug)]

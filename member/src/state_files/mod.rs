@@ -22,8 +22,8 @@ use crate::error::StateError;
 use crate::format::applied_state::applied_descriptor;
 use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
-use crate::list::StoreList;
 use crate::random::random_id;
+use crate::store::list::StoreList;
 use crate::system::{MemberRecord, member_table};
 
 /// The open state files of a member, and the disk they are on.

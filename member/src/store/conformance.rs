@@ -19,7 +19,7 @@ use super::engine::{Branch, Context, Deferrable, Effect, Engine, Failure, Operat
 use crate::format::applied_state::{AppliedState, META_TABLE};
 use crate::format::command::{Body, Command, Envelope, take_field};
 use crate::ids::{CommandId, RequestId, Ticket};
-use crate::rng::Rng;
+use crate::random::Rng;
 
 /// Tests the store `E`. `draw` makes a random operation. Together, `queries` should show all the data that those
 /// operations can change.

@@ -17,12 +17,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::error::{AuthError, RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
+use crate::format::rewind::{Jump, Rewound};
+use crate::format::time::Time;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
-use crate::rewind::{Jump, Rewound};
-use crate::rng::Rng;
-use crate::status::Status;
-use crate::time::Time;
+use crate::random::Rng;
+use crate::store::status::Status;
 use crate::users::Account;
 use crate::value::Message;
 use crate::version::ClusterVersion;

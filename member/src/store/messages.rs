@@ -12,7 +12,7 @@ use prost::Message as _;
 
 use super::engine::{Engine, LeaderState, Operation, Space, Weight};
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
-use crate::status::{GroupStatus, Status};
+use crate::store::status::{GroupStatus, Status};
 use crate::users::Principal;
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
@@ -240,7 +240,7 @@ pub enum Reply {
         index: u64,
     },
     Digest(u64),
-    Cut(Box<crate::cut::CutOutcome>),
+    Cut(Box<crate::format::cut::CutOutcome>),
     MoveLeader,
     Health,
     Defragment,

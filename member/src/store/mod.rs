@@ -11,8 +11,10 @@
 
 pub mod conformance;
 mod engine;
+pub(crate) mod list;
 mod messages;
 mod plain;
+pub(crate) mod status;
 
 pub use self::engine::{
     BackupGuard, Branch, Context, Deferrable, Effect, Engine, Failure, FlushOutcome, FlushPriority, Groups, Job,
@@ -23,7 +25,7 @@ pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};
 pub use crate::error::{GlobalGroups, OlderFormat, StateError, StoresMismatch};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
+pub use crate::format::rewind::{Jump, Rewound};
 pub use crate::ids::Ticket;
-pub use crate::rewind::{Jump, Rewound};
-pub use crate::rng::Rng;
+pub use crate::random::Rng;
 pub use crate::value::{Message, Value};

@@ -2,7 +2,7 @@
 
 use super::user_store::UserStore;
 use crate::error::{AuthError, RequestError};
-use crate::list::Stores;
+use crate::store::list::Stores;
 use crate::store::{Op, Query};
 use crate::users::{Account, Principal};
 

@@ -24,7 +24,7 @@ use super::record::{Intent, MemberRecord};
 use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System};
 use crate::error::RequestError;
 use crate::placement::{MEMBERS_MAX, VOTERS_MAX};
-use crate::rng::mix;
+use crate::random::mix;
 
 impl System {
     /// Records a request to replace a member's disk.

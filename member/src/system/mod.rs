@@ -7,6 +7,7 @@
 //! This store adds each result to the group's hash chain, so that diverging members have different digests.
 
 mod authorize;
+pub(crate) mod bootstrap;
 pub mod initial_placement;
 mod membership;
 pub mod op;
@@ -32,9 +33,9 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::META_TABLE;
 use crate::ids::Ticket;
-use crate::list::StoreList;
-use crate::rng::mix;
-use crate::status::{AlarmKind, Status};
+use crate::random::mix;
+use crate::store::list::StoreList;
+use crate::store::status::{AlarmKind, Status};
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step,
 };

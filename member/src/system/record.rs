@@ -12,7 +12,7 @@ use triune_transport::{ClusterId, NodeId};
 
 use crate::placement::planner::Host;
 use crate::placement::voters;
-use crate::rng::mix;
+use crate::random::mix;
 use crate::version::ClusterVersion;
 
 /// One row of the replicated member table.

@@ -13,7 +13,7 @@ use super::op::{ConfigContext, MemberReplace};
 use super::reconcile::{ConfigStep, steps_of_first_group};
 use super::tables::System;
 use super::{FormedMember, MemberRecord, first_records};
-use crate::rng::Rng;
+use crate::random::Rng;
 
 enum Logged {
     Replace(MemberReplace),

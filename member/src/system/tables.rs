@@ -18,8 +18,8 @@ use super::record::{MemberRecord, RemovedRow};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY};
 use crate::placement::{Placement, Row, Throttle};
-use crate::rng::mix;
-use crate::status::AlarmKind;
+use crate::random::mix;
+use crate::store::status::AlarmKind;
 
 /// The member table in this store, by ordinal.
 ///

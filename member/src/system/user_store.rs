@@ -16,7 +16,7 @@ use crate::error::{RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
-use crate::status::Status;
+use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushPriority, LeaderState, Operation, Origin, Outcome, Setup, Step,
     Weight,

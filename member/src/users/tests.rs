@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::error::{AuthError, RequestError};
-use crate::rng::Rng;
+use crate::random::Rng;
 use crate::store::conformance;
 use crate::system::{UserQuery, UserStore};
 

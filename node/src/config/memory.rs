@@ -5,7 +5,7 @@
 
 use triune_member::host::available_memory;
 use triune_member::limits::Limit;
-use triune_member::memory::{MemoryBudget, SETTING};
+use triune_member::limits::memory::{MemoryBudget, SETTING};
 use triune_member::settings::size;
 
 use super::keys;

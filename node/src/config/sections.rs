@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use triune_listener::HostPort;
 use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
-use triune_member::memory::MemoryBudget;
+use triune_member::limits::memory::MemoryBudget;
 use triune_member::settings;
 use triune_member::settings::{
     Invalid, Parsed, boolean, duration, duration_from_1s, local, number, positive_size, shared, size,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use triune_cache::config::MemoryLimit;
 use triune_kv::testing::{CompactionPolicy, history};
 use triune_listener::HostPort;
-use triune_member::memory::MemoryBudget;
+use triune_member::limits::memory::MemoryBudget;
 use triune_transport::Nanos;
 
 use super::keys::{KEYS, find};

@@ -1,6 +1,6 @@
 //! Settings that are valid, but may exceed the memory budget. A member logs them when it starts.
 
-use triune_member::memory::MemoryBudget;
+use triune_member::limits::memory::MemoryBudget;
 
 use super::resolve::Resolved;
 use super::sections::BUDGET_MIN;

@@ -2,7 +2,7 @@
 
 use triune_consensus::MachineInput;
 use triune_member::api::{Call, LeaseNeed, Request, RequestError};
-use triune_member::cut::Fence;
+use triune_member::format::cut::Fence;
 use triune_transport::GroupId;
 
 use super::degraded::is_alive;

@@ -5,7 +5,7 @@ use triune_cache::store::Op;
 use triune_cache::{Batch, SLOTS};
 use triune_consensus::{MachineInput, Role};
 use triune_member::api::{self, Call, FIRST_GROUP, Request, RequestError};
-use triune_member::memory::{MemoryBudget, MemoryUse};
+use triune_member::limits::memory::{MemoryBudget, MemoryUse};
 use triune_member::placement::{FIRST_DATA_GROUP, PlacementStatus, Throttle, Wait};
 use triune_transport::{GroupId, Nanos};
 

@@ -4,7 +4,7 @@ use triune_consensus::{MachineInput, Role};
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::*;
-use triune_member::memory::{MemoryBudget, MemoryUse};
+use triune_member::limits::memory::{MemoryBudget, MemoryUse};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
 use triune_mq::{Append, Batch, NewTopic, RawRecord, TopicChange};

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use triune_member::ClusterVersion;
 use triune_member::api::{Call, Fatal, RequestError};
-use triune_member::cut::Fence;
+use triune_member::format::cut::Fence;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};

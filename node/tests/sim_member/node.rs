@@ -11,8 +11,8 @@ use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, 
 use triune_kv::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
-use triune_member::cut::ArchiveMode;
 use triune_member::format::applied_state::applied_descriptor;
+use triune_member::format::cut::ArchiveMode;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{BulkLimits, FirstGroup, FormedMember, Member, MemberConfig, MemberLimits};
 use triune_sim::{Clock, Rng, SimDisk};

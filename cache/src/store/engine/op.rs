@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::sizes::{TRANSACTION_BYTES_MAX, WRITE_BYTES_MAX};
+use triune_member::limits::{TRANSACTION_BYTES_MAX, WRITE_BYTES_MAX};
 use triune_member::store::{Body, CommandError, Operation, Payload, Weight};
 use triune_txn::global::Branch;
 

@@ -15,14 +15,14 @@ use crate::api::{
     AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Reply, RequestError, RequestId, Status, Timeline,
     WaitPolicy,
 };
-use crate::cut::ArchiveMode;
 use crate::format::command::{ControlOp, Probe};
+use crate::format::cut::ArchiveMode;
 use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
+use crate::limits::{REQUEST_BYTES_CEILING, WRITE_BYTES_MAX};
 use crate::machine::queues::{Read, ReadKind, Shortage, ToGroup, ToReplicator, ToState, Turn};
 use crate::placement::Throttle;
 use crate::placement::op::Change;
-use crate::sizes::{REQUEST_BYTES_CEILING, WRITE_BYTES_MAX};
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
 use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberReplace};
 use crate::system::{self, Intent, MemberRecord, SystemStore, alarm_number};

@@ -42,9 +42,9 @@ use super::queues::{
 use crate::api::{FIRST_GROUP, Reply, RequestError, RequestId, ResourcePressure, Timeline};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
-use crate::list::StoreList;
-use crate::rng::{Rng, mix};
+use crate::random::{Rng, mix};
 use crate::store::LeaderRequest;
+use crate::store::list::StoreList;
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;

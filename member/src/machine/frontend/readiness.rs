@@ -16,7 +16,7 @@
 use triune_transport::Nanos;
 
 use super::Frontend;
-use crate::cut::ArchiveMode;
+use crate::format::cut::ArchiveMode;
 use crate::system::MemberRecord;
 
 impl Frontend {

@@ -17,10 +17,10 @@ use triune_transport::{GroupId, Nanos};
 use super::timing::{RESEND_FIRST, TICK};
 use crate::api::{Header, Timeline};
 use crate::ids::Ticket;
-use crate::list::StoreList;
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, RoleState, ToGroup, ToReplica, Turn};
-use crate::rng::mix;
+use crate::random::mix;
+use crate::store::list::StoreList;
 
 /// The reads of one pipeline. Each is in exactly one of `batch`, `confirming`, `failed` and `remote`.
 #[derive(Debug, Default)]

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{Nanos, NodeId};
 
-use crate::time::{ClusterClock, Report, Time};
+use crate::format::time::{ClusterClock, Report, Time};
 
 /// The two clocks, and the reports that they are set by. A clock is kept as its origin: what it showed, in ms, when
 /// this member's monotonic clock showed 0. So it runs without being updated.

@@ -1,4 +1,4 @@
-//! Takes a [cut](crate::cut): finds an instant at which no log grows, and the end of each log at that instant.
+//! Takes a [cut](crate::format::cut): finds an instant at which no log grows, and the end of each log at that instant.
 //!
 //! The leader of group 0 is the coordinator. The other leaders hold their new commands back for one round trip.
 //!
@@ -24,7 +24,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Replicator;
 use crate::api::{FIRST_GROUP, Header, Reply, RequestError, RequestId};
-use crate::cut::{Cut, CutOutcome, CutPoint};
+use crate::format::cut::{Cut, CutOutcome, CutPoint};
 use crate::machine::forward::{CutFrame, CutStep, Forward};
 use crate::machine::queues::{StateAtCut, ToGroup, ToReplica, Turn};
 use crate::placement::Placement;

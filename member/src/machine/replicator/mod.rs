@@ -54,9 +54,9 @@ use super::queues::{
 };
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status, Timeline};
 use crate::ids::{CommandId, is_data_group};
+use crate::machine::replica::Replica;
 use crate::placement::Transferred;
-use crate::replica::Replica;
-use crate::rng::{Rng, mix};
+use crate::random::{Rng, mix};
 pub(super) use clock::Clocks;
 use cut::Cuts;
 use eviction::LastVote;

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use triune_consensus::{Entry, Index};
 use triune_transport::{GroupId, Nanos};
 
-use crate::cut::ArchiveMode;
+use crate::format::cut::ArchiveMode;
 
 #[derive(Debug)]
 pub(super) struct Retention {

@@ -11,7 +11,7 @@
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
 //! 4. A member without space for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
-//! 5. A member that is [short of memory](crate::memory) stops the writes that add data only in the groups that it leads,
+//! 5. A member that is [short of memory](crate::limits::memory) stops the writes that add data only in the groups that it leads,
 //!    or whose quorum needs it. In the others it keeps applying entries, because only a deletion among them can end its
 //!    shortage. Once its reserve is exhausted, it falls behind in those, as in rule 3.
 //! 6. Such a member transfers a leadership to one whose budget fits what it uses. A leader's buffers and its data outside
@@ -30,9 +30,9 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, ResourcePressure, Status};
+use crate::limits::memory::{MemoryBudget, MemoryUse};
 use crate::machine::peer_status::Availability;
 use crate::machine::queues::{Shortage, ToFrontend, Turn};
-use crate::memory::{MemoryBudget, MemoryUse};
 
 /// This member's disk and memory, and what it has concluded from those of all members.
 #[derive(Debug, Default)]

@@ -9,9 +9,9 @@
 use triune_transport::{GroupId, Nanos};
 
 use super::State;
-use crate::list::{AllGroups, Outbox, Stores};
 use crate::machine::queues::{ToPipeline, ToState, Turn};
 use crate::store::Op;
+use crate::store::list::{AllGroups, Outbox, Stores};
 
 impl State {
     /// Whether a message can change what the stores see of each other.

@@ -29,7 +29,7 @@ use super::config::MemberLimits;
 use super::data_log::Owner;
 use super::queues::{KeepLog, STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, RequestError, StoreFile};
-use crate::list::{StoreList, StoredState};
+use crate::store::list::{StoreList, StoredState};
 use crate::store::{FlushOutcome, Notice, Setup};
 use crate::system::SystemStore;
 use crate::version::ClusterVersion;

@@ -13,9 +13,9 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::group::{Group, Local};
 use crate::api::{FIRST_GROUP, Fatal, Output};
 use crate::error::StateError;
-use crate::list::{StoreList, StoredState};
 use crate::machine::queues::{KeepLog, Queues, ToGroup, ToState, Turn};
 use crate::store::Setup;
+use crate::store::list::{StoreList, StoredState};
 use crate::system::SystemStore;
 use crate::version::ClusterVersion;
 

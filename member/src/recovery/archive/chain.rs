@@ -15,8 +15,8 @@ use triune_transport::GroupId;
 
 use super::base::BaseRequest;
 use super::manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
-use crate::cut::{Cut, CutPoint};
-use crate::time::Time;
+use crate::format::cut::{Cut, CutPoint};
+use crate::format::time::Time;
 
 /// The operator's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

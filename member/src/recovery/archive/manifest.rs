@@ -109,13 +109,13 @@ pub struct GroupManifest {
     /// The last cut that lacks some of the group's entries, or 0.
     #[prost(uint64, tag = "6")]
     pub(super) gap_ms: u64,
-    /// See [`CutPoint`](crate::cut::CutPoint).
+    /// See [`CutPoint`](crate::format::cut::CutPoint).
     #[prost(uint64, tag = "7")]
     pub(super) recovered_at: u64,
     /// What a restore must read after the base snapshot, in bytes. It decides when the next base snapshot is due.
     #[prost(uint64, tag = "8")]
     pub(super) weight: u64,
-    /// The attempt of the group's last [`Fence`](crate::cut::Fence), or 0.
+    /// The attempt of the group's last [`Fence`](crate::format::cut::Fence), or 0.
     #[prost(uint64, tag = "9")]
     pub fence_attempt: u64,
 }

@@ -1,7 +1,7 @@
 //! Continuous archiving and point-in-time recovery: the logs of all groups in a bucket, from which the cluster can be
 //! restored to any second.
 //!
-//! Once a second, the leader of group 0 takes a [cut](crate::cut). The leaders upload the entries since the last cut,
+//! Once a second, the leader of group 0 takes a [cut](crate::format::cut). The leaders upload the entries since the last cut,
 //! and a [`Manifest`] then lists them. From time to time a leader also uploads a base snapshot of its group. A restore
 //! imports the base snapshots that a manifest names, and applies the entries up to its cut.
 //!

@@ -18,8 +18,8 @@ use super::manifest::{Base, CutKey, EntriesObject, EntryRange, GroupManifest, Ma
 use super::objects::Archive;
 use super::parallel::in_order;
 use crate::error::StateError;
-use crate::list::StoreList;
 use crate::machine::Replay;
+use crate::store::list::StoreList;
 use crate::system::initial_placement::RestoreScope;
 
 /// Opens the rows of a group, or creates empty ones.

@@ -11,11 +11,11 @@ use triune_storage::{
 use triune_transport::{ClusterId, GroupId};
 
 use super::*;
-use crate::cut::{Cut, CutPoint};
-use crate::list::StoreList;
+use crate::format::cut::{Cut, CutPoint};
+use crate::format::time::Time;
 use crate::machine::Replay;
+use crate::store::list::StoreList;
 use crate::system::initial_placement::RestoreScope;
-use crate::time::Time;
 
 const GROUP: GroupId = GroupId(0);
 const START_MS: u64 = 1_800_000_000_000;

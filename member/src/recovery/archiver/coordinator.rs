@@ -18,13 +18,13 @@ use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
 use super::threads::contain;
 use crate::api::RequestError;
-use crate::cut::{Cut, CutOutcome, Fence};
+use crate::format::cut::{Cut, CutOutcome, Fence};
+use crate::format::time::Time;
 use crate::handle::Topology;
 use crate::recovery::archive::{
     Archive, ArchiveError, Chain, ChainSettings, ClusterRole, CutKey, EntriesObject, EntryRange, Manifest,
     PrimaryRecord, WallTime, prune, prune_former, remaining,
 };
-use crate::time::Time;
 use crate::version::ClusterVersion;
 
 pub(super) struct Coordinator<Io> {

@@ -9,10 +9,10 @@ use std::time::Duration;
 use triune_transport::{GroupId, NodeId};
 
 use crate::api::RequestError;
-use crate::cut::CutOutcome;
+use crate::format::cut::CutOutcome;
+use crate::format::time::Time;
 use crate::handle::Topology;
 use crate::recovery::archive::{Archive, ArchiveError, Base, BaseRequest, EntriesObject, EntryRange, Manifest};
-use crate::time::Time;
 
 /// The I/O of the coordinator, on the leader of group 0.
 pub(super) trait CoordinatorIo {

@@ -44,13 +44,13 @@ use self::threads::on_thread;
 use self::uploader::{PeerRequest, Uploader};
 use super::StartError;
 use crate::api::{Call, Fatal, Request, RequestError};
-use crate::calls;
-use crate::cut::Fence;
+use crate::format::cut::Fence;
+use crate::handle::calls;
 use crate::handle::clock::boot_time;
 use crate::handle::{MemberClient, Relay};
-use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::archive::Archive;
+use crate::store::list::StoreList;
 use crate::system::Op;
 use crate::version::ClusterVersion;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use triune_storage::bucket::ObjectStore;
 
-use crate::cut::ArchiveMode;
+use crate::format::cut::ArchiveMode;
 use crate::recovery::archive::Codec;
 
 /// Where and how a member [archives](crate::recovery::archive) its logs. All members of a cluster need the same.

@@ -12,12 +12,12 @@ use super::io::CoordinatorIo;
 use super::threads::on_archive;
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
 use crate::api::{Call, RequestError};
-use crate::calls;
-use crate::cut::CutOutcome;
+use crate::format::cut::CutOutcome;
+use crate::format::time::Time;
+use crate::handle::calls;
 use crate::handle::{MemberClient, Relay, Topology};
 use crate::random::random_id;
 use crate::recovery::archive::{Archive, ArchiveError, Base, BaseRequest, EntriesObject, EntryRange, Manifest};
-use crate::time::Time;
 
 pub(super) struct MemberIo {
     pub(super) archive: Archive,

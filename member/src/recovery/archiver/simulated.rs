@@ -17,12 +17,12 @@ use super::io::CoordinatorIo;
 use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
 use crate::api::RequestError;
-use crate::cut::{CutOutcome, Fence};
+use crate::format::cut::{CutOutcome, Fence};
+use crate::format::time::Time;
 use crate::handle::Topology;
 use crate::recovery::archive::{
     Archive, ArchiveError, Base, BaseRequest, ClusterRole, CutKey, EntriesObject, EntryRange, Manifest,
 };
-use crate::time::Time;
 
 /// The archive's coordinator for one term. It makes progress only in [`Self::resume`].
 ///

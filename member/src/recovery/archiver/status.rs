@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use triune_transport::GroupId;
 
 use super::settings::ArchiveSettings;
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::recovery::archive::{ClusterRole, CutKey, Gap, StandbyRecord};
 
 /// The archive's progress, as last reported by the leader of group 0. Times are log times, or 0 if unknown.

@@ -16,11 +16,11 @@ use triune_transport::GroupId;
 
 use super::settings::ArchiveSettings;
 use super::threads::{contain, on_archive, on_thread};
-use crate::calls;
 use crate::format::applied_state::applied_descriptor;
+use crate::handle::calls;
 use crate::handle::{MemberClient, View};
-use crate::list::StoreList;
 use crate::recovery::archive::{Archive, Base, BaseRequest, EntriesObject, EntryRange, Upload, put_base, put_entries};
+use crate::store::list::StoreList;
 
 /// A request between members. Without a job, it requests the coordinator's status.
 #[derive(Clone, PartialEq, Message)]

@@ -4,9 +4,9 @@ use std::{fmt, io};
 
 use triune_storage::StoreError;
 
-use crate::client_error::{Error, ErrorKind};
 use crate::error::{RequestError, StateError};
 use crate::format::snapshot;
+use crate::handle::error::{Error, ErrorKind};
 
 /// Why a member cannot take a backup.
 #[derive(Debug, thiserror::Error)]

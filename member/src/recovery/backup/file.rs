@@ -19,10 +19,10 @@ use crate::error::StateError;
 use crate::format::applied_state::AppliedState;
 use crate::format::snapshot;
 use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, FIRST_GROUP, is_data_group};
-use crate::list::StoreList;
 use crate::recovery::restore::{Destination, Origin, RestoreError};
 use crate::state_files::StateFiles;
 use crate::store::RestoredGroup;
+use crate::store::list::StoreList;
 use crate::system::System;
 
 /// Describes a backup file whose checksum matches. Pass that same file to its methods, which block their thread.

@@ -13,7 +13,7 @@ use triune_transport::{GroupId, NodeId};
 use super::error::BackupError;
 use crate::api::{Call, Reply, RequestError, WaitPolicy};
 use crate::handle::{Topology, View};
-use crate::list::StoreList;
+use crate::store::list::StoreList;
 
 /// One member's I/O, shared by its own backups and by its part in those of others.
 pub(super) type Io = Arc<dyn BackupIo>;

@@ -11,7 +11,7 @@
 //! 3. A freeze expires automatically, so a member that dies here delays the clients only briefly.
 //! 4. A data group is frozen and viewed by one of its voters, in step with the others. Its bytes travel after the release.
 //!
-//! `member/docs/archive.md` explains why a backup does not use a [cut](crate::cut).
+//! `member/docs/archive.md` explains why a backup does not use a [cut](crate::format::cut).
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use super::source::Step;
 use super::views::{Freeze, current, placement};
 use crate::api::{Call, Consistency, FIRST_GROUP, WaitPolicy};
 use crate::handle::View;
-use crate::rng::Rng;
+use crate::random::Rng;
 
 /// Returns views of group 0 and of all data groups, with every write that was acknowledged before the call.
 pub(super) async fn consistent(io: &Io, mut ids: Rng) -> Result<(View, Parts), BackupError> {

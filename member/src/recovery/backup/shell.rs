@@ -22,10 +22,10 @@ use super::part_file::PartFile;
 use super::source::OpenSources;
 use super::writer::{Backup, Chunk, Freshness};
 use crate::api::{Call, Reply, RequestError, WaitPolicy};
-use crate::client_error::{Error, ErrorKind};
+use crate::handle::error::{Error, ErrorKind};
 use crate::handle::{MemberClient, Relay, Topology, View};
-use crate::list::StoreList;
 use crate::random::random_id;
+use crate::store::list::StoreList;
 
 /// Takes backups of the whole cluster through one member. Get it from [`Host::backups`](crate::host::Host::backups).
 /// A clone is cheap.

@@ -20,7 +20,7 @@ use super::source::OpenSources;
 use super::writer::{Backup, Chunk, Freshness};
 use crate::api::{Call, Reply, RequestError, WaitPolicy};
 use crate::handle::{Topology, View};
-use crate::list::StoreList;
+use crate::store::list::StoreList;
 
 /// The backups of one run of a member, and its part in those of others. They make progress only in [`Self::resume`].
 /// Dropping it simulates a crash.

@@ -21,10 +21,10 @@ use super::parts::Parts;
 use super::pause;
 use super::views::{self, READ_BYTES, Snapshots, free_bytes};
 use crate::api::{AlarmKind, Call, FIRST_GROUP, RequestError, WaitPolicy};
-use crate::calls;
 use crate::handle::View;
+use crate::handle::calls;
 use crate::ids::is_data_group;
-use crate::rng::Rng;
+use crate::random::Rng;
 
 /// A backup whose member has caught up, and has not frozen or read anything yet. See
 /// [`Backups::prepare`](super::Backups::prepare).

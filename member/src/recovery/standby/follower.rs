@@ -16,7 +16,7 @@ use super::replica::Replica;
 use super::reporter::Reporter;
 use super::setup::{Check, Standby};
 use crate::clock::wall_ms;
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::random::random_id;
 use crate::recovery::archive::{
     Archive, ArchiveError, CutKey, End, Restorer, StandbyRecord, Succession, Target, check_base,

@@ -11,9 +11,9 @@ use tokio::time::sleep;
 use triune_transport::{Binding, ClusterId, Event, EventSink, Network, NodeId, Transport};
 
 use super::setup::{Check, Standby};
-use crate::bootstrap::{BootstrapState, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::error::BoxError;
-use crate::sizes::MESSAGE_BYTES_MAX;
+use crate::limits::MESSAGE_BYTES_MAX;
+use crate::system::bootstrap::{BootstrapState, Request, RequestFrame, Response, ResponseFrame, announcement};
 
 /// Drops the frames of members that were promoted before this one.
 struct Discard;

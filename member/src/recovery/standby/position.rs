@@ -10,12 +10,12 @@ use triune_storage::{Disk, DiskError, Identity, ListedMember, OpenMode};
 use triune_transport::ClusterId;
 
 use super::error::StandbyError;
-use crate::bootstrap::cluster_id;
 use crate::format::restore::Rewind;
-use crate::list::StoreList;
 use crate::recovery::archive::Manifest;
 use crate::recovery::restore::{self, Origin, SPOOL, STANDBY_FILE};
 use crate::state_files::StateFiles;
+use crate::store::list::StoreList;
+use crate::system::bootstrap::cluster_id;
 use crate::system::initial_placement::{RestoreScope, Share};
 
 #[derive(Clone, PartialEq, Eq, Message)]

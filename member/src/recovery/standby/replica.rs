@@ -13,10 +13,10 @@ use triune_transport::ClusterId;
 
 use super::error::StandbyError;
 use super::position::Position;
-use crate::list::StoreList;
 use crate::recovery::archive::{Archive, ArchiveError, CutKey, Manifest, Restorer, Spool};
 use crate::recovery::restore::{self, SPOOL};
 use crate::state_files::StateFiles;
+use crate::store::list::StoreList;
 
 /// The locked data directory of a standby.
 #[derive(Clone, Copy)]

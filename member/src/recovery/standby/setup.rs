@@ -14,13 +14,13 @@ use triune_transport::ClusterId;
 use super::error::StandbyError;
 use super::position::Position;
 use super::replica::Directory;
-use crate::bootstrap::list_hash;
 use crate::error::GlobalGroups;
-use crate::list::StoreList;
-use crate::protocols::Protocols;
+use crate::machine::protocols::Protocols;
 use crate::random::random_id;
 use crate::recovery::archive::{Codec, CutKey};
 use crate::recovery::restore;
+use crate::store::list::StoreList;
+use crate::system::bootstrap::list_hash;
 use crate::version::ClusterVersion;
 
 /// One member of a standby. Call [`Self::run`] on a thread, and meanwhile poll [`Self::watch_peers`].

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::format::snapshot::ROW_BYTES_MAX;
-use crate::rng::mix;
+use crate::random::mix;
 
 /// The state of a [`PlainStore`](super::PlainStore): a map from bytes to bytes, sorted by key. The methods that end in
 /// `_json` convert the values through serde.

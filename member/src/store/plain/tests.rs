@@ -8,7 +8,7 @@ use super::*;
 use crate::codec::{Json, Protobuf, Raw};
 use crate::format::command::{Body, CommandError};
 use crate::format::snapshot::ROW_BYTES_MAX;
-use crate::rng::Rng;
+use crate::random::Rng;
 use crate::store::{Operation as _, conformance};
 
 /// Each write sets, removes or overwrites one of eight keys. Some fail after that.

@@ -20,8 +20,8 @@ use std::time::Duration;
 use triune_consensus::{EntryKind, MachineInput, Role};
 use triune_member::Topology;
 use triune_member::api::{Call, Request, RequestError, RequestId};
-use triune_member::cut::{Cut, CutOutcome, Fence};
 use triune_member::format::applied_state::applied_descriptor;
+use triune_member::format::cut::{Cut, CutOutcome, Fence};
 use triune_member::placement::is_data_group;
 use triune_member::recovery::ArchiveSettings;
 use triune_member::recovery::archive::{
@@ -260,7 +260,7 @@ impl Archiver {
         for (&(group, index, epoch), &(_, stamp_ms)) in &self.written {
             committed.insert((group, index), (epoch, stamp_ms));
         }
-        let end = |(group, point): (&GroupId, &triune_member::cut::CutPoint)| {
+        let end = |(group, point): (&GroupId, &triune_member::format::cut::CutPoint)| {
             let entries = committed.range((*group, 1)..=(*group, point.index));
             let before = entries.take_while(|(_, (_, stamp_ms))| stamp_ms.is_none_or(|stamp_ms| stamp_ms <= log_ms));
             before.last().map(|((_, index), (epoch, _))| (*group, *index, *epoch))

@@ -43,7 +43,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
 use triune_member::api::{FIRST_GROUP, Request, RequestId, StoreFile};
-use triune_member::cut::ArchiveMode;
+use triune_member::format::cut::ArchiveMode;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::testing::FormedMember;
 use triune_sim::checker::order::Revision;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::rng::Rng;
+use crate::random::Rng;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;

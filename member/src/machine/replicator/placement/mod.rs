@@ -7,7 +7,7 @@
 //!   transfers all. A member that was recently slow or down gets a group only from a leader that must step down
 //!   (`health.rs`).
 //! - **Priorities.** Only the fit voters with the highest election priority take part in that. One with a lower
-//!   priority may be so distant that the archive gets no [cut](crate::cut) while it leads a group.
+//!   priority may be so distant that the archive gets no [cut](crate::format::cut) while it leads a group.
 //! - **Outdated tables.** Each move writes the index of its row into the group's log, as `table_index_min`. A leader that
 //!   has applied less of group 0 does not change the configuration, so an outdated table cannot revert the move.
 //!
@@ -36,9 +36,9 @@ use super::health::Fitness;
 use super::{ReplicaSlot, Replicator};
 use crate::error::Fatal;
 use crate::machine::data_log::DataLog;
+use crate::machine::protocols::Protocols;
 use crate::machine::queues::{ToPipeline, Turn};
 use crate::placement;
-use crate::protocols::Protocols;
 
 /// What the replicas of the data groups are made from.
 pub(crate) struct Factory {
@@ -49,7 +49,7 @@ pub(crate) struct Factory {
     pub(crate) free_bytes_min: u64,
     /// How long flushed entries are kept for lagging followers.
     pub(crate) log_keep: Nanos,
-    pub(crate) archive: crate::cut::ArchiveMode,
+    pub(crate) archive: crate::format::cut::ArchiveMode,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
     /// The logs of the data groups on this disk, whether their replicas run or not.

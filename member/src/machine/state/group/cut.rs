@@ -1,4 +1,4 @@
-//! What a group's state does for the archive: it reports its digest at a [cut](crate::cut), and enforces the fence.
+//! What a group's state does for the archive: it reports its digest at a [cut](crate::format::cut), and enforces the fence.
 //!
 //! The fence is an entry after which the group rejects all clients, because a standby takes over. It is logged, so that
 //! no later leader can acknowledge a write. A cut in which every group is fenced thus has all writes, until
@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::Group;
 use crate::api::RequestError;
-use crate::cut::Fence;
 use crate::format::command::ControlOp;
+use crate::format::cut::Fence;
 use crate::machine::queues::{StateAtCut, ToReplica, Turn};
 use crate::store::{Notice, Ops};
 use crate::system::{self, SystemStore};

@@ -18,9 +18,9 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{Body, Command, ControlOp, Envelope, principal};
 use crate::ids::CommandId;
-use crate::list::Field;
 use crate::machine::forward::Rejection;
 use crate::machine::queues::{RoleState, ToReplica, Turn};
+use crate::store::list::Field;
 use crate::store::{Notice, Op};
 
 /// A command between `prepare` and `conclude`.

@@ -1,4 +1,4 @@
-//! Takes a group through a [rewind](crate::rewind), and keeps clients away from its state until then.
+//! Takes a group through a [rewind](crate::format::rewind), and keeps clients away from its state until then.
 //!
 //! ```text
 //! restored rows ───────────────────────────────────────────┐
@@ -15,8 +15,8 @@ use triune_transport::Nanos;
 
 use super::Group;
 use crate::format::command::{ControlOp, Envelope, Probe};
+use crate::format::rewind::{Jump, PendingRewind, Rewound, is_behind};
 use crate::machine::queues::Turn;
-use crate::rewind::{Jump, PendingRewind, Rewound, is_behind};
 use crate::store::{Input, Notice};
 
 /// One member's local state during a rewind. It is not replicated.

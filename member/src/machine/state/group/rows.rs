@@ -16,8 +16,8 @@ use triune_storage::StoreBatch;
 use super::Group;
 use crate::api::{Fatal, Output};
 use crate::format::applied_state::SESSION_TABLE;
-use crate::list::StoredState;
 use crate::machine::queues::{KeepLog, ToPipeline, ToReplica, Turn};
+use crate::store::list::StoredState;
 use crate::store::{FlushOutcome, Input, Notice};
 
 /// The progress of a group's flushes.

@@ -19,8 +19,8 @@ use self::hosting::{Action, Opening};
 use super::State;
 use super::group::Group;
 use crate::api::{Output, RequestError};
-use crate::list::StoredState;
 use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, ToReplica, ToReplicator, Turn};
+use crate::store::list::StoredState;
 use crate::store::{Input, Job, Setup};
 
 impl State {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::decision::{Proposer, has_vote};
 use super::quorum;
 use super::records::{End, StandbyRecord, Target};
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::recovery::archive::error::{ArchiveError, WallTime};
 use crate::recovery::archive::manifest::Manifest;
 use crate::recovery::archive::objects::Archive;

@@ -7,7 +7,7 @@
 //!               └─ failure ─┴──────┘     └─ `aborted` ─ the primary resumes, the standby follows again
 //! ```
 //! 1. An attempt has at most one decision, and the next attempt begins only after an abort. So there is one `end`.
-//! 2. The primary logs the [fence](crate::cut::Fence), and lifts it only when it has read `aborted`. No timeout does.
+//! 2. The primary logs the [fence](crate::format::cut::Fence), and lifts it only when it has read `aborted`. No timeout does.
 //! 3. A switchover proposes only a cut in which each group has the fence of its attempt. If that is decided, the fence
 //!    is never lifted, so the cut has every acknowledged write.
 //! 4. A standby serves only after `end`, which names the disks of the new cluster. So there is one successor.

@@ -15,11 +15,11 @@ use prost::Message;
 use triune_storage::ListedMember;
 use triune_transport::ClusterId;
 
-use crate::bootstrap::cluster_id;
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::recovery::archive::error::ArchiveError;
 use crate::recovery::archive::manifest::CutKey;
 use crate::recovery::archive::objects::Archive;
+use crate::system::bootstrap::cluster_id;
 
 /// The decision that a standby succeeds a cluster. It cannot be undone.
 #[derive(Clone, PartialEq, Eq, Message)]

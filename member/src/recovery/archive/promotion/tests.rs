@@ -13,7 +13,7 @@ use triune_storage::testing::MemObjects;
 use triune_transport::ClusterId;
 
 use super::*;
-use crate::cut::Fence;
+use crate::format::cut::Fence;
 use crate::placement::FIRST_DATA_GROUP;
 use crate::recovery::archive::{Archive, CutKey, GroupManifest, Manifest};
 use crate::version::ClusterVersion;

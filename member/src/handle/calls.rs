@@ -20,7 +20,7 @@ use std::sync::Arc;
 use triune_transport::{GroupId, NodeId};
 
 use crate::api::{AlarmAction, AlarmKind, Call, Consistency, GroupStatus, Reply, Status};
-use crate::cut::CutOutcome;
+use crate::format::cut::CutOutcome;
 use crate::placement::PlacementStatus;
 use crate::system::{MemberRecord, MembershipReply, Query, SystemStore, UserQuery, UserReply, UserStore};
 use crate::users::{Accounts, Principal};

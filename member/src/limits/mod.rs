@@ -7,9 +7,16 @@
 //!    value, and stores see only the logged one. The number is never reused.
 //! 2. A replicated limit that was never logged has its default. So that default is part of the log's format.
 //! 3. The other limits are local to a member.
+//!
+//! The fixed size limits of a write derive from [`REQUEST_BYTES_CEILING`]. [`memory`] has the budget for memory.
+
+pub mod memory;
+mod sizes;
 
 use std::collections::BTreeMap;
 
+pub(crate) use self::sizes::backlog_bytes_max;
+pub use self::sizes::{MESSAGE_BYTES_MAX, REQUEST_BYTES_CEILING, TRANSACTION_BYTES_MAX, WRITE_BYTES_MAX};
 use crate::settings::{Key, shared};
 
 /// Declares a constant for each row, and the list `ALL` of them.

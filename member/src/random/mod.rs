@@ -1,4 +1,9 @@
-//! The member's seeded random number generator, `SplitMix64`. It is not cryptographically secure.
+//! Random numbers. The core draws them from a seeded `SplitMix64`, which is not cryptographically secure. Only shells use
+//! the system's, through [`random_id`].
+
+mod system;
+
+pub(crate) use self::system::random_id;
 
 /// A seeded source of random numbers. It is not fit for secrets.
 #[derive(Clone, Debug)]

@@ -17,7 +17,7 @@ use triune_transport::{GroupId, Nanos};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
-use crate::status::Status;
+use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Effect, Engine, Event, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest,
     LeaderState, Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,

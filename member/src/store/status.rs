@@ -4,7 +4,7 @@ use serde::{Serialize, Serializer};
 use triune_consensus::Role;
 
 use crate::limits::Usage;
-use crate::memory::MemoryUse;
+use crate::limits::memory::MemoryUse;
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
 
@@ -58,7 +58,7 @@ pub enum DiskLevel {
     Stuck = 4,
 }
 
-/// Whether a member is [short of memory](crate::memory), and what follows from that. The numbers appear in messages.
+/// Whether a member is [short of memory](crate::limits::memory), and what follows from that. The numbers appear in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub enum MemoryLevel {
     /// The member has enough memory.
@@ -85,7 +85,7 @@ pub struct ResourcePressure {
 }
 
 impl ResourcePressure {
-    /// Whether this member is [short of memory](crate::memory).
+    /// Whether this member is [short of memory](crate::limits::memory).
     pub fn is_short_of_memory(self) -> bool {
         self.own_memory != MemoryLevel::Ample
     }

@@ -14,7 +14,7 @@ use triune_consensus::{BufferedReplica, Config, Forced, Protocol as _, RecoverEr
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::ids::{FIRST_GROUP, is_data_group};
-use crate::replica::Replica;
+use crate::machine::replica::Replica;
 
 /// A protocol this member can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

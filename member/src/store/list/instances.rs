@@ -19,7 +19,7 @@ use super::instance::{Instance, Loaded, Outbox};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
-use crate::status::Status;
+use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest, Notice, Op, Origin,
     Outcome, Query, Reply, Setup, id_of,

@@ -22,7 +22,7 @@
 //! Rule 1 needs the same floor for all backups of a cluster, and an earlier release may have restored one to the
 //! high floor. So a cluster has short revisions from its creation or never, and a restored cluster inherits that.
 
-use crate::time::Time;
+use crate::format::time::Time;
 
 /// What the stores learn at the first command after a rewind. It is equal on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

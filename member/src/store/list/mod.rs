@@ -27,7 +27,7 @@ use crate::format::command::{
     CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
 };
 use crate::format::shared::GENERATION_TABLE;
-use crate::rng::Rng;
+use crate::random::Rng;
 use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply, RestoredGroup};
 use crate::users::Principal;
 

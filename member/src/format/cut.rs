@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use triune_transport::GroupId;
 
-use crate::time::Time;
+use crate::format::time::Time;
 use crate::version::ClusterVersion;
 
 /// The response to [`Call::Cut`](crate::api::Call::Cut).

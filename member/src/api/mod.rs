@@ -2,6 +2,8 @@
 //!
 //! The member holds no channels. A call carries an ID chosen by its API, and the reply carries the ID back.
 
+mod timeline;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,21 +12,21 @@ use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::cut::Fence;
+pub use self::timeline::Timeline;
 pub use crate::error::{AuthError, Fatal, OwnError, RequestError, TokenError};
+use crate::format::cut::Fence;
+pub use crate::format::time::{ClusterClock, Time};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
-use crate::list::StoredState;
-use crate::memory::MemoryUse;
+use crate::limits::memory::MemoryUse;
 use crate::placement::{Placement, Throttle};
-pub use crate::status::{
+pub use crate::store::Reply;
+use crate::store::list::StoredState;
+pub use crate::store::status::{
     AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports,
     ResourcePressure, Status,
 };
-pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
 use crate::system::MemberRecord;
-pub use crate::time::{ClusterClock, Time};
-pub use crate::timeline::Timeline;
 use crate::users::Principal;
 
 /// A message to the member from its own process.
@@ -77,7 +79,7 @@ pub enum Request {
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
     /// Expedites the next flush, because a caller needs the applied changes in the state files. It has no response.
     Flush,
-    /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::cut::ArchiveMode),
+    /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::format::cut::ArchiveMode),
     /// writes are accepted until the monotonic clock reaches `writable_until`.
     Archived { indexes: BTreeMap<GroupId, u64>, writable_until: Nanos },
     /// Raises or lifts the fence in each group that this member leads. Resend it periodically, because leaders change.
@@ -176,7 +178,7 @@ pub enum Call {
     RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
     SetThrottle(Throttle),
-    /// Takes a [cut](crate::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it,
+    /// Takes a [cut](crate::format::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it,
     /// one at a time. It fails while a group has no leader, and can be retried.
     Cut { unless_at: BTreeMap<GroupId, u64> },
     /// Appends a no-op to a group's log.
@@ -296,7 +298,7 @@ pub enum Output {
     Leader { group: GroupId, leader: Option<NodeId>, epoch: u64 },
     /// The data groups whose leaders reject the writes that need [`Space::Spare`](crate::store::Space::Spare).
     ShortOfSpace(BTreeSet<GroupId>),
-    /// This member has become, or is no longer, [short of memory](crate::memory). Data outside the log must not grow
+    /// This member has become, or is no longer, [short of memory](crate::limits::memory). Data outside the log must not grow
     /// meanwhile.
     ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.

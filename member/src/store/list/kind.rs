@@ -19,7 +19,7 @@ use super::instances::Stores;
 use crate::error::{RequestError, StateError};
 use crate::format::command::{CommandError, Payload};
 use crate::ids::FIRST_GROUP;
-use crate::rng::Rng;
+use crate::random::Rng;
 use crate::store::{
     BackupGuard, Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, RestoredGroup, id_of,
 };

@@ -1,15 +1,7 @@
 //! A replicated, Redis-compatible cache that runs inside your program.
 //!
-//! **Start at `add`** (feature `server`). It adds the cache to a member and returns a `Client`, whose `Cache<T>` has
+//! **Start at `add`**. It adds the cache to a member and returns a `Client`, whose `Cache<T>` has
 //! `get`, `set`, `remove` and `get_or_load`. `listen` opens a port for Redis clients. The README has a whole program.
-//!
-//! **For a cache in one process, without replication, use [`local`].** It needs none of the default features.
-//!
-//! ```
-//! let squares = triune_cache::local::Cache::new(10_000);
-//! squares.insert(3, 9);
-//! assert_eq!(squares.get(&3), Some(9));
-//! ```
 //!
 //! The pure state machines below the server are in `testing` (feature `testing`), for tests, fuzzers and simulators.
 //!
@@ -27,19 +19,18 @@
 //!
 //! # Reading order
 //!
-//! Each directory uses only those above it, and its `mod.rs` lists what it holds. From `messages/` on, they need the
-//! feature `replicated`.
+//! Each directory uses only those above it, and its `mod.rs` lists what it holds.
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values, RDB, and the [`local`] cache |
+//! | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values and RDB |
 //! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
 //! | `messages/` | the types that the directories below exchange, within a member and between members |
 //! | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
 //! | `leader/` | what a group's leader serves outside the log: memory databases, pub/sub, script scheduling |
 //! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
-//! | `client/` | the typed client (feature `server`) |
-//! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
+//! | `client/` | the typed client |
+//! | `migrate/` | import from Redis or Valkey, and export |
 //!
 //! To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
 //! `WATCH` and persistence follow from the keyspace's methods.
@@ -73,23 +64,14 @@
 //! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    not(feature = "testing"),
-    allow(unreachable_pub, dead_code, unused_imports, reason = "only `testing` exports or calls some items")
-)]
+#![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "only `testing` exports some items"))]
 
-#[cfg(feature = "replicated")]
 mod api;
-#[cfg(feature = "server")]
 mod client;
-#[cfg(feature = "replicated")]
 mod leader;
-#[cfg(feature = "replicated")]
 mod messages;
-#[cfg(feature = "server")]
 pub mod migrate;
 mod model;
-#[cfg(feature = "replicated")]
 mod scripting;
 #[doc(hidden)]
 pub mod store;
@@ -104,19 +86,13 @@ pub mod acl {
     pub use crate::model::acl::{Grant, RuleError, Rules};
 }
 
-#[cfg(feature = "server")]
 pub use api::config;
-#[cfg(feature = "server")]
 #[doc(hidden)]
 pub use api::service;
-#[cfg(feature = "server")]
 #[doc(inline)]
 pub use api::service::Port;
-#[cfg(feature = "server")]
 pub use client::{Cache, Client, add, add_with_source, listen, listen_on};
-#[cfg(feature = "replicated")]
 pub use messages::Mode;
-#[cfg(feature = "replicated")]
 #[doc(hidden)]
 pub use messages::{Load, SourceEvent, SourceValue};
 pub use model::bindings::Bindings;
@@ -127,13 +103,12 @@ pub use model::command::{Command, Flags};
 #[doc(hidden)]
 pub use model::error::Error as CommandError;
 pub(crate) use model::families::Outcome;
-pub(crate) use model::fill::{FillGrant, FillLease, FillToken, Fills};
+pub(crate) use model::fill::Fills;
 pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
 #[doc(hidden)]
 pub use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, MarkedKey, Stats, Watch};
 pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
-pub use model::local;
 pub(crate) use model::number::parse_int;
 #[doc(hidden)]
 pub use model::partition;
@@ -145,13 +120,10 @@ pub use model::resp::{Protocol, Splices, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
 #[doc(hidden)]
 pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
-#[cfg(feature = "server")]
 pub use triune_listener as listener;
-#[cfg(feature = "replicated")]
 pub use triune_member as member;
-#[cfg(feature = "server")]
 pub use triune_member::{DecodeError, Error, ErrorKind, codec};
 
-#[cfg(all(doctest, feature = "server"))]
+#[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -65,7 +65,6 @@
 
 pub use crate::api::hosting;
 pub use crate::api::server;
-#[cfg(feature = "server")]
 pub use crate::migrate::import::verify;
 pub use crate::model::command::Call;
 pub use crate::model::error::FormatError;

@@ -5,13 +5,11 @@
 //! | `clients/` | connections, the server's own commands, publish and subscribe |
 //! | `server/` | the pure state machine that joins the clients to `leader/` |
 //! | `hosting.rs` | translates between that machine and the member |
-//! | `service/` | the thread and the sockets that run it (feature `server`) |
-//! | `config.rs` | the settings of the service (feature `server`) |
+//! | `service/` | the thread and the sockets that run it |
+//! | `config.rs` | the settings of the service |
 
 mod clients;
-#[cfg(feature = "server")]
 pub mod config;
 pub mod hosting;
 pub mod server;
-#[cfg(feature = "server")]
 pub mod service;

@@ -23,15 +23,19 @@ pub(crate) use self::coherence::{
 pub(crate) use self::forwarding::{ReadyKeys, Request, Response, Usage};
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
+#[cfg(feature = "testing")]
+pub use self::settings::Tuning;
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
-pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
+pub use self::settings::{Capacities, ProcessUsage, Settings};
 pub(crate) use self::shell::Departure;
 pub use self::shell::{
     Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
     Leases, Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub use self::source::{Load, SourceEvent, SourceValue};
-pub use self::txn_calls::{TxnCall, TxnResult};
+pub use self::txn_calls::TxnCall;
+#[cfg(feature = "testing")]
+pub use self::txn_calls::TxnResult;
 pub(crate) use self::wire::{
     Action, ChunkAck, ChunkMessage, ChunkProbe, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job,
     Reply, Status, ToClients, ToOwner, for_each_command,

@@ -68,8 +68,7 @@ impl Settings {
 }
 
 /// The sizes of the tables that all clients share. A full table costs clients work, but gives no wrong result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Capacities {
     /// The scripts known to `EVALSHA`. The least recently used are dropped. Default 32 MiB.
     pub script_bytes: usize,

@@ -332,8 +332,7 @@ pub enum Flow {
 }
 
 /// Totals since the start, for `INFO` and metrics.
-#[derive(Clone, Copy, Debug, Default)]
-#[cfg_attr(feature = "server", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 pub struct Counters {
     /// Connections accepted.
     pub connections: u64,

@@ -1,4 +1,4 @@
-//! The keys that expire, in the order of their deadlines. The keyspace and the local cache share it.
+//! The keys that expire, in the order of their deadlines.
 //!
 //! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key. A table is
 //! the hash table of one database, and is named by its number.

@@ -5,7 +5,7 @@
 //!                        └─ revoke, or expiry ──▶ the value is rejected, and the next miss gets a token
 //! ```
 //!
-//! Each database of a keyspace (`FILL.GET`, `FILL.SET`) and each stripe of the local cache has a [`Fills`].
+//! Each database of a keyspace (`FILL.GET`, `FILL.SET`) has a [`Fills`].
 //!
 //! 1. A key has at most one live token, so many misses cause one load.
 //! 2. A token is redeemed at most once, and never after its key was revoked. The cache must revoke a key at every write

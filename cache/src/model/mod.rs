@@ -10,8 +10,7 @@
 //! | `families/` | the data commands, one file per family |
 //! | `keyspace/` | the databases of one class, with expiry, eviction and versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
-//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens, for the keyspace and for `local/` |
-//! | `local/` | the typed cache inside a process |
+//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens |
 //! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys mirror keys of another store |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
@@ -29,7 +28,6 @@ pub(crate) mod fill;
 pub(crate) mod glob;
 pub(crate) mod hash;
 pub(crate) mod keyspace;
-pub mod local;
 pub(crate) mod number;
 pub mod partition;
 mod prefetch;

@@ -1,4 +1,4 @@
-//! Chooses items to evict with S3-FIFO, by weight (Yang et al., SOSP 2023). The keyspace and the local cache share it.
+//! Chooses items to evict with S3-FIFO, by weight (Yang et al., SOSP 2023).
 //!
 //! ```text
 //! new key ─▶ small queue (10 %) ── used again ──▶ main queue ── used again: another round

@@ -118,10 +118,12 @@ impl<Id: Copy + Ord> Waiters<Id> {
         self.entries.is_empty()
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn contains(&self, id: Id) -> bool {
         self.entries.contains_key(&id)
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self) {
         let places = self
             .entries

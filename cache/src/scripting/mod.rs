@@ -39,6 +39,7 @@ mod workspace;
 
 use triune_transport::GroupId;
 
+#[cfg(feature = "testing")]
 pub use self::draft::{CallOrigin, Draft, Interruption};
 use self::functions::KnownCatalog;
 pub(crate) use self::functions::write_stats;

@@ -4,18 +4,14 @@
 //! |---|---|
 //! | `durable/` | the state machine: applies batches of commands, and saves and loads rows |
 //! | `txn/` | the cache's part of a transaction over several stores or groups |
-//! | `engine/` | `CacheStore`, which plugs both into `triune-member` (feature `replicated`) |
+//! | `engine/` | `CacheStore`, which plugs both into `triune-member` |
 
 pub(crate) mod durable;
-#[cfg(feature = "replicated")]
 mod engine;
 pub(crate) mod txn;
 
-#[cfg(feature = "replicated")]
 pub use self::engine::KeyspaceSize;
-#[cfg(feature = "server")]
 pub(crate) use self::engine::ReplicaSizes;
-#[cfg(feature = "replicated")]
 pub use self::engine::{
     CacheDecisions, CacheReply, CacheStore, CurrentMaxMemory, Event, Finish, Finished, Forwarder, Input, Limits,
     LoanControl, Op, Query, Report, Stored, limits, rejection, rules_of,

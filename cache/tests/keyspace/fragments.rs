@@ -238,7 +238,6 @@ fn a_long_read_loads_the_fragments_of_its_strings() {
 }
 
 /// Counts what the rows cost in sorted runs, with their merges.
-#[cfg(feature = "replicated")]
 mod written {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 

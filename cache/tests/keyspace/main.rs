@@ -11,12 +11,10 @@ mod differential;
 mod durable;
 mod fills;
 mod fragments;
-#[cfg(feature = "replicated")]
 mod gate;
 mod grammar;
 mod limits;
 mod loans;
-mod local;
 mod marks;
 mod memory;
 mod packed;

@@ -12,7 +12,6 @@ mod failover;
 mod fills;
 mod group_commit;
 mod hot_keys;
-#[cfg(feature = "server")]
 mod import;
 mod marks;
 mod memory;

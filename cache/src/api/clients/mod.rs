@@ -45,11 +45,10 @@ use triune_transport::{GroupId, Nanos};
 use self::activity::Activity;
 pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 use self::commands::{AclLog, ConfigOverrides, Pause, ServerStats};
-use self::connection::{Connection, Subscriptions};
+use self::connection::Connection;
 use self::group_commit::GroupCommit;
 use self::login::Login;
 use self::near_cache::NearCache;
-use self::progress::Progress;
 use self::pubsub::NewGroup;
 use self::scripts::KnownScripts;
 use self::tracking::Tracking;
@@ -57,7 +56,7 @@ use crate::Splices;
 use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::Router;
 use crate::messages::{
-    Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Kind, Mode, Status,
+    Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Mode, Status,
     ToClients, ToOwner, Topic,
 };
 use crate::model::acl::Users;
@@ -398,7 +397,12 @@ impl Clients {
         }
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self) {
+        use self::connection::Subscriptions;
+        use self::progress::Progress;
+        use crate::messages::Kind;
+
         assert!(self.runnable.is_empty(), "a connection could run, but nothing will dispatch it");
 
         let mut bytes = 0;

@@ -62,6 +62,7 @@ pub enum Input {
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`](crate::api::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
+    #[cfg(feature = "testing")]
     Durable(u64, DurableResult),
     /// Like `Durable`, from a shell that has measured the stages of the request.
     TimedDurable(u64, DurableResult, Stages),

@@ -35,10 +35,11 @@ use crate::leader::router::{GroupState, Router};
 use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
 pub use crate::messages::{
-    Capacities, Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow,
-    Lease, Leases, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, TxnCall, TxnResult, UserRequest,
-    UserResult,
+    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
+    Leases, Member, ProcessUsage, Reading, Settings, TxnCall, UserRequest, UserResult,
 };
+#[cfg(feature = "testing")]
+pub use crate::messages::{ClientKind, MemoryUsage, Tuning, TxnResult};
 use crate::messages::{FIRST_GROUP, TICK};
 use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
@@ -91,6 +92,7 @@ impl Server {
     /// Moves the connection's output into `buffer` if that is empty, and returns what to do next.
     ///
     /// The buffer counts against `maxmemory` until the next call, or until [`output_sent`](Self::output_sent).
+    #[cfg(feature = "testing")]
     pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
         let mut splices = Splices::default();
         let flow = self.take_spliced_output(id, buffer, &mut splices);
@@ -171,6 +173,7 @@ impl Server {
                 router.with_owner(id.group(), |owner, time| owner.conclude(time, id, succeeded))
             }
             Input::DurableReleased(group) => self.on_released(group),
+            #[cfg(feature = "testing")]
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::TimedDurable(call, result, stages) => {
                 self.clients.add_stages(call, stages);
@@ -262,6 +265,7 @@ impl Server {
 
     /// Returns the current stats.
     #[inline]
+    #[cfg(feature = "testing")]
     pub fn memory_usage(&self) -> MemoryUsage {
         self.clients.memory_usage()
     }
@@ -390,7 +394,6 @@ impl Server {
 }
 
 /// What only the service needs.
-#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "the service is left out"))]
 impl Server {
     /// Returns what to do next while the last buffer from [`take_output`](Self::take_output) is still being written.
     pub(crate) fn flow_while_sending(&self, id: ConnectionId) -> Flow {

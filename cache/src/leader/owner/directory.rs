@@ -116,6 +116,7 @@ impl Directory {
         self.inherited_until.or(self.recalls.first().map(|(until, _)| *until)).unwrap_or(Nanos::MAX)
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn check_invariants(&self) {
         for (until, key) in &self.recalls {
             assert!(self.lent.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no entry");

@@ -62,6 +62,7 @@ impl KeyLocks {
         keys.peek().is_none() || command.name.starts_with("sort") || keys.any(|key| self.blocks_key(key))
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn check_invariants(&self) {
         let mut locked = BTreeMap::new();
         for (id, txn) in &self.txns {

@@ -31,6 +31,7 @@ mod directory;
 mod effect;
 mod forwarded;
 mod interests;
+#[cfg(feature = "testing")]
 mod invariants;
 mod key_locks;
 mod memory;

@@ -171,6 +171,7 @@ impl Scripts {
         self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notification)
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn check_invariants(&self) {
         assert_ne!(self.engine.is_some(), self.running.is_some(), "the interpreter is not with its round");
         assert!(self.lent.is_none() || self.running.is_some(), "the keyspace is lent to no round");

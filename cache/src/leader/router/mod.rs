@@ -269,6 +269,7 @@ impl Router {
         }
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self) {
         for group in self.by_group.groups().filter(|group| !self.is_active(*group)) {
             let GroupState { owner, uplink, .. } = &self.by_group[group];

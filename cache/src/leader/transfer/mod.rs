@@ -22,7 +22,9 @@ use self::handover::Handover;
 use self::mover::Mover;
 use self::retained::{Arrival, Start};
 use self::stream::{Address, Sender};
-use crate::leader::owner::{RetainedValues, Stage};
+use crate::leader::owner::RetainedValues;
+#[cfg(feature = "testing")]
+use crate::leader::owner::Stage;
 use crate::leader::router::{GroupState, PerGroup, Router};
 use crate::messages::{ChunkAck, ChunkMessage, DurableRequest, DurableResult, FIRST_GROUP};
 use crate::model::partition::{Layout, Ownership, Step, StepResult};
@@ -197,6 +199,7 @@ impl Transfers {
         }
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self, router: &Router) {
         for group in router.groups() {
             let Succession { start, handover, retained, .. } = &self.successions[group];

@@ -144,8 +144,7 @@ pub struct Keyspace {
 }
 
 /// Stats for `INFO`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Stats {
     /// An estimate of the memory of keys and values. The limit applies to this value.
     pub used_bytes: u64,
@@ -166,8 +165,7 @@ pub struct Stats {
 }
 
 /// The size of one database.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct DatabaseStats {
     /// Includes expired keys that are not removed yet.
     pub keys: u64,

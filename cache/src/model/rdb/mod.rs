@@ -6,7 +6,6 @@
 //! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
 //! trusts nothing. The encoder never compresses.
 
-#[cfg(feature = "server")]
 mod file;
 mod packed;
 mod streams;
@@ -14,9 +13,7 @@ mod values;
 
 use std::borrow::Cow;
 
-#[cfg(feature = "server")]
 pub use file::{FileError, Product};
-#[cfg(feature = "server")]
 pub(crate) use file::{FileReader, FileWriter, Foreign, Payload, Record};
 pub(crate) use values::{Limits, Target};
 

@@ -5,15 +5,14 @@
 
 pub(crate) mod inline;
 mod parser;
-#[cfg(feature = "server")]
 mod reply;
 mod splices;
 mod writer;
 
-pub use parser::{Parser, ProtocolError, Request};
-#[cfg(feature = "server")]
+#[cfg(feature = "testing")]
+pub use parser::Request;
+pub use parser::{Parser, ProtocolError};
 pub use reply::Reply;
-#[cfg(feature = "server")]
 pub(crate) use reply::ReplyParser;
 pub use splices::Splices;
 pub use writer::{Protocol, Writer, encode_request};

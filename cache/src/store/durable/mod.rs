@@ -35,7 +35,9 @@ use bytes::Bytes;
 pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
-pub use excerpt::{Checkpoint, Scan};
+pub use excerpt::Checkpoint;
+#[cfg(feature = "testing")]
+pub use excerpt::Scan;
 pub use execution::{BatchExecution, BatchOutcome, ReplyPolicy};
 pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_grow, command_seeds};
 use loan::Lent;
@@ -108,6 +110,7 @@ impl Durable {
     }
 
     /// Applies a logged batch.
+    #[cfg(feature = "testing")]
     pub fn apply(&mut self, batch: &Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Replies {
         let mut execution = BatchExecution::new(batch.clone(), stamp, reply_policy);
         self.resume(&mut execution, &mut { Budget::UNLIMITED });

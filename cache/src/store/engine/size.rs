@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use crate::Stats;
 
 /// Some keys, over all databases of one class.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(serde::Deserialize, serde::Serialize))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 pub struct KeyspaceSize {
     /// Includes expired keys that are not removed yet.
     pub keys: u64,

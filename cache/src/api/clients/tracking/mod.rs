@@ -190,6 +190,7 @@ impl Tracking {
     }
 
     /// `tracker_of` returns the tracker that a connection names.
+    #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self, tracker_of: impl Fn(ConnectionId) -> Option<TrackerId>) {
         for (id, tracker) in &self.trackers {
             assert_eq!(tracker_of(tracker.conn), Some(*id), "a tracker has outlived its connection");

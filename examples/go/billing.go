@@ -31,7 +31,7 @@ func (s *shop) bill(ctx context.Context, record *kgo.Record) error {
 		return err
 	}
 	cursor := fmt.Sprintf("%s/%s/%d", group, record.Topic, record.Partition)
-	_, err := s.durable.TxPipelined(ctx, func(tx redis.Pipeliner) error {
+	_, err := s.state.TxPipelined(ctx, func(tx redis.Pipeliner) error {
 		tx.Do(ctx, "TXN.ADVANCE", cursor, record.Offset, record.Offset+1)
 		tx.IncrBy(ctx, "revenue", event.Amount)
 		tx.Do(ctx, "MQ.COMMIT", group, record.Topic, record.Partition, record.Offset+1)

@@ -21,12 +21,12 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
-// With `triune dev`, database 0 is durable and 8 is in memory.
-const durableDB, cacheDB = 0, 8
+// The cache has a database of its own, so that it can be flushed without the jobs and the revenue.
+const stateDB, cacheDB = 0, 8
 
 type shop struct {
-	db             database
-	durable, cache *redis.Client
+	db           database
+	state, cache *redis.Client
 }
 
 // database is a pool, or a transaction that a unit test rolls back.
@@ -38,7 +38,7 @@ type database interface {
 
 func main() {
 	ctx := context.Background()
-	s := &shop{db: connectAndMigrate(ctx, "shop"), durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
+	s := &shop{db: connectAndMigrate(ctx, "shop"), state: connectRedis(stateDB), cache: connectRedis(cacheDB)}
 	go s.work(ctx)
 	go s.consume(ctx, connectKafka())
 	http.HandleFunc("GET /orders/{id}", serve(s.show))

@@ -29,7 +29,7 @@ func (s *shop) pay(ctx context.Context, id int64) (string, error) {
 		}
 		var effects pgx.Batch
 		effects.Queue("SELECT triune.invalidate($1, $2)", cacheDB, cacheKey(id))
-		effects.Queue("SELECT triune.redis($1, 'LPUSH', 'jobs', $2::bigint)", durableDB, id)
+		effects.Queue("SELECT triune.redis($1, 'LPUSH', 'jobs', $2::bigint)", stateDB, id)
 		effects.Queue("SELECT triune.publish('orders', $1::bigint, $2::json)", id, event)
 		if err := tx.SendBatch(ctx, &effects).Close(); err != nil {
 			return err

@@ -46,14 +46,14 @@ func TestPaymentEffects(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	s := &shop{db: testDB, durable: connectRedis(durableDB), cache: connectRedis(cacheDB)}
+	s := &shop{db: testDB, state: connectRedis(stateDB), cache: connectRedis(cacheDB)}
 	_, err := s.db.Exec(ctx, "INSERT INTO orders (id, amount) VALUES (2, 30)")
 	noError(t, err)
 	expectState(t, s, 2, "new")
 
 	_, err = s.pay(ctx, 2)
 	noError(t, err)
-	noError(t, s.durable.WithTimeout(time.Minute).Do(ctx, "SOURCE.WAIT", "shop", 30_000).Err())
+	noError(t, s.state.WithTimeout(time.Minute).Do(ctx, "SOURCE.WAIT", "shop", 30_000).Err())
 	expectState(t, s, 2, "paid")
 
 	noError(t, s.shipNext(ctx))
@@ -70,7 +70,7 @@ func TestPaymentEffects(t *testing.T) {
 	event := fetches.Records()[0]
 	noError(t, s.bill(ctx, event))
 	noError(t, s.bill(ctx, event)) // A redelivery must not count.
-	if revenue := s.durable.Get(ctx, "revenue").Val(); revenue != "30" {
+	if revenue := s.state.Get(ctx, "revenue").Val(); revenue != "30" {
 		t.Errorf("got the revenue %q, want 30", revenue)
 	}
 }

@@ -2,7 +2,7 @@ import { and, eq, sql } from "drizzle-orm";
 import { orders } from "./schema.js";
 
 const CARD_LIMIT = 1000;
-export const CACHE = 8; // With `triune dev`, database 8 is in memory and 0 is durable.
+export const CACHE = 8; // Jobs and the revenue are in database 0.
 
 const httpError = (status, message) => Object.assign(new Error(message), { status });
 

@@ -43,16 +43,16 @@ test("a payment makes its calls", async (t) => {
 });
 
 test("a payment takes effect", { skip: !REDIS_URL && "needs `triune dev --`" }, async (t) => {
-  const durable = new Redis(REDIS_URL);
+  const state = new Redis(REDIS_URL);
   const cache = new Redis(REDIS_URL, { db: CACHE });
   const queue = new SqlQueue("shipping", { connection: { url: REDIS_URL } });
-  t.after(() => Promise.all([durable.quit(), cache.quit(), queue.close()]));
+  t.after(() => Promise.all([state.quit(), cache.quit(), queue.close()]));
   await queue.install();
   await db.insert(orders).values({ id: 2, amount: 30 });
   assert.equal(await show(db, cache, 2), "new");
 
   await pay(db, queue, 2);
-  await durable.call("SOURCE.WAIT", "shop", 30_000);
+  await state.call("SOURCE.WAIT", "shop", 30_000);
   assert.equal(await show(db, cache, 2), "paid");
 
   for (const program of ["worker.js", "billing.js"]) {
@@ -60,7 +60,7 @@ test("a payment takes effect", { skip: !REDIS_URL && "needs `triune dev --`" }, 
     t.after(() => child.kill());
   }
   await waitUntil("the order is shipped", async () => (await db.$count(orders, eq(orders.shipped, true))) === 1);
-  await waitUntil("the order is billed", async () => (await durable.get("revenue")) === "30");
+  await waitUntil("the order is billed", async () => (await state.get("revenue")) === "30");
 });
 
 async function rolledBack(body) {

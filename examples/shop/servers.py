@@ -63,7 +63,7 @@ class Servers:
         cluster = ",".join(f"{member}={HOST}:{port}" for member, port in zip(MEMBERS, self.ports("peer")))
         flags = [f"--name={name}", f"--port-offset={self.offset + MEMBERS[name]}", f"--initial-cluster={cluster}"]
         source = f"--source=shop=postgres://shop@{HOST}:{5432 + self.offset}/shop"
-        self.spawn(name, [self.binary, "start", *flags, source, "--cache-memory-databases=8-15"])
+        self.spawn(name, [self.binary, "start", *flags, source, "--maxmemory-policy=volatile-lru"])
 
     def spawn(self, name, command, **options):
         """Starts a process in its own session, so that Ctrl-C does not reach it and `kill` also stops its children."""

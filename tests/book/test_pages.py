@@ -83,7 +83,7 @@ def sessions():
     """Returns each session's script, and a pattern for what its `sh` blocks print."""
     users = page("docs/operating/users.md", end="## Permissions")
     transactions = page("docs/using/transactions.md")
-    stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache", "memory-databases"))
+    stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache"))
     stores += page("docs/using/queue.md", end="## Kafka transactions")
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
     sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")

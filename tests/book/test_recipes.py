@@ -116,7 +116,7 @@ class Run:
         self.example = example
         self.port = 8000 + servers.offset
         self.database = psycopg.connect(autocommit=True)
-        self.durable = servers.redis()
+        self.state = servers.redis()
         self.cache = servers.redis(recipe.cache_database)
 
         (servers.dir / "bin").mkdir()
@@ -145,13 +145,13 @@ class Run:
         # A kill rarely hits the moment that redelivers an event. This redelivers all, so a recipe without its guard
         # fails.
         for partition in range(3):
-            self.durable.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
+            self.state.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
         self.start(commands, consumer)
         self.pay(range(61, 91))
         self.audit()
 
     def audit(self):
-        self.durable.execute_command("SOURCE.WAIT", "shop", 20_000)
+        self.state.execute_command("SOURCE.WAIT", "shop", 20_000)
         expect("rejected calls", [], self.column("SELECT reason FROM triune.rejected"))
         expect("paid rows", PAID, self.column("SELECT id FROM orders WHERE paid ORDER BY id"))
         expect("cache entries", [order for order in AMOUNTS if order not in PAID], self.cached())
@@ -221,12 +221,12 @@ class Run:
         for number in range(len(commands)):
             self.start(commands, number)
 
-        self.durable = redis.Redis.from_url(redis_url)
+        self.state = redis.Redis.from_url(redis_url)
         before = self.revenue()
         self.database.execute("INSERT INTO orders (id, amount) VALUES (100, 7)")
         expect("the order", (200, "new"), self.call("GET", "/orders/100"))
         expect("the payment", 200, self.call("POST", "/orders/100/pay")[0])
-        self.durable.execute_command("SOURCE.WAIT", "shop", 20_000)
+        self.state.execute_command("SOURCE.WAIT", "shop", 20_000)
         expect("rejected calls", [], self.column("SELECT reason FROM triune.rejected"))
         expect("the order", (200, "paid"), self.call("GET", "/orders/100"))
         wait_until("the job has run", lambda: 100 in self.shipped())
@@ -278,7 +278,7 @@ class Run:
         return self.column("SELECT id FROM orders WHERE shipped ORDER BY id")
 
     def revenue(self):
-        return int(self.durable.get("revenue") or 0)
+        return int(self.state.get("revenue") or 0)
 
     def consumed(self):
         rows = map(str.split, self.triune("consumer-group", "describe", "billing").splitlines())

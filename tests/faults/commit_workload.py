@@ -1,4 +1,4 @@
-"""Redis, etcd and SQL clients that commit transactions over keys, durable cache entries and a topic.
+"""Redis, etcd and SQL clients that commit transactions over keys, cache entries and a topic.
 
 commit_history.py checks what they observe. The first letter of a register says where it is: k is a key, c a cache
 entry, and s a row that SQL copies to the cache.

@@ -1,11 +1,11 @@
-"""The cache serves no stale read and loses no durable write under faults.
+"""The cache serves no stale read and loses no write under faults.
 
 Clients on all three members write increasing numbers and read them, while members are killed, paused and partitioned.
 Each key has one writer, so a read can be checked against the last acknowledgement before it began.
 
-1. No read is older than an acknowledged write, or than an earlier read. Near copies serve some of the reads.
-2. Only memory databases lose values. Durable keys and bound keys are never missing.
-3. A durable list holds every acknowledged element, once and in order.
+1. No read is older than an acknowledged write, or than an earlier read.
+2. A key that was written is never missing, whether a command, a script or an etcd put wrote it.
+3. A list holds every acknowledged element, once and in order.
 4. After each fault, the cache of a tracking client on each member holds nothing from before the fault ended.
 5. A value that was stored with a fill token is not older than the last acknowledged delete.
 """
@@ -26,10 +26,8 @@ import pytest
 from support import HOST
 from support.cluster import MEMBERS, background
 
-DATABASES = {"memory": 8, "bound": 8, "durable": 0}
+DATABASES = 0, 8
 REQUEST_TIMEOUT_SECONDS = 15
-# Enough for a near copy, and for some reads of it.
-READS_PER_BURST = 20
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -72,12 +70,11 @@ class Register:
 
     numbers = itertools.count()
 
-    def __init__(self, kind):
-        self.kind, self.key, self.floor = kind, f"{kind}:{next(self.numbers)}", 0
+    def __init__(self, database):
+        self.database, self.key, self.floor = database, f"register:{next(self.numbers)}", 0
 
     def check(self, floor, value):
-        if value is not None or self.kind != "memory":
-            assert int(value or 0) >= floor, f"stale read: {self.key} is {value} after {floor}"
+        assert int(value or 0) >= floor, f"stale read: {self.key} is {value} after {floor}"
 
 
 class Workload:
@@ -86,27 +83,27 @@ class Workload:
         self.retired, self.appended, self.caches = [], [[] for _ in MEMBERS], {}
         self.values = itertools.count(1)
         self.roles = [
-            (role, member, kind) for role in (self.write, self.read) for member in MEMBERS for kind in DATABASES
+            (role, member, database) for role in (self.write, self.read) for member in MEMBERS for database in DATABASES
         ]
-        self.roles += [(role, member, "durable") for role in (self.append, self.track) for member in MEMBERS]
-        self.roles += [(self.fill, member, "durable") for member in MEMBERS]
-        self.roles.append((self.invalidate, 0, "durable"))
+        self.roles += [(role, member, 0) for role in (self.append, self.track) for member in MEMBERS]
+        self.roles += [(self.fill, member, 0) for member in MEMBERS]
+        self.roles.append((self.invalidate, 0, 0))
         # A row of the application's database, and its copy in the cache.
-        self.row, self.copy = 0, Register("durable")
-        self.registers = {(member, kind): Register(kind) for member in MEMBERS for kind in DATABASES}
+        self.row, self.copy = 0, Register(0)
+        self.registers = {(member, database): Register(database) for member in MEMBERS for database in DATABASES}
         self.threads = [background(self.run, *role) for role in self.roles]
 
     def connect(self, member):
         return closing(Redis(self.cluster.ports[member]["redis"]))
 
-    def run(self, role, member, kind):
+    def run(self, role, member, database):
         """A role is a generator. It starts again on a new connection after a failure."""
         while not self.stopped:
             try:
                 with self.connect(member) as redis:
-                    redis.call(f"SELECT {DATABASES[kind]}")
-                    for _ in itertools.takewhile(lambda _: not self.stopped, role(redis, member, kind)):
-                        self.done[role, member, kind] += 1
+                    redis.call(f"SELECT {database}")
+                    for _ in itertools.takewhile(lambda _: not self.stopped, role(redis, member, database)):
+                        self.done[role, member, database] += 1
                         time.sleep(random.uniform(0, 0.3))
             except (OSError, HTTPException):
                 time.sleep(0.2)
@@ -114,58 +111,54 @@ class Workload:
                 self.errors.append(error)
                 raise
 
-    def write(self, redis, member, kind):
+    def write(self, redis, member, database):
         # A write without a reply may take effect at any time, so the writer moves on to a new key.
-        self.retired.append(self.registers[member, kind])
-        register = self.registers[member, kind] = Register(kind)
+        self.retired.append(self.registers[member, database])
+        register = self.registers[member, database] = Register(database)
         for value in self.values:
-            if kind == "bound":
-                self.put(member, register.key.replace("bound:", "/rows/"), value)
-            elif kind == "memory" and value % 3 == 0 and not self.cluster.data_group_ids:
-                self.put(member, f".triune/cache/{DATABASES[register.kind]}/{register.key}", value)
+            if value % 3 == 0 and not self.cluster.data_group_ids:
+                self.put(member, f".triune/cache/{register.database}/{register.key}", value)
             elif value % 3 == 1:
-                # The script declares another key of the same slot, so the owner learns of the write only afterwards.
+                # The script declares another key of the same slot, so the leader learns of the write only afterwards.
                 redis.call(f"EVAL \"redis.call('set', unpack(ARGV))\" 1 {{{register.key}}} {register.key} {value}")
             else:
                 redis.call(f"SET {register.key} {value}")
             register.floor = value
-            # This catches a near copy that has outlived the write.
             register.check(value, redis.call(f"GET {register.key}"))
             yield
-            self.read_burst(redis, register)
+            self.read_register(redis, register)
 
     def put(self, member, key, value):
         body = {name: base64.b64encode(str(text).encode()).decode() for name, text in [("key", key), ("value", value)]}
         url = f"http://{self.cluster.addresses('etcd')[member]}/v3/kv/put"
         HTTP.open(url, json.dumps(body).encode(), REQUEST_TIMEOUT_SECONDS).close()
 
-    def read(self, redis, _member, kind):
+    def read(self, redis, _member, database):
         while True:
-            yield self.read_burst(redis, self.registers[random.choice(MEMBERS), kind])
+            yield self.read_register(redis, self.registers[random.choice(MEMBERS), database])
 
-    def read_burst(self, redis, register):
-        for _ in range(1 if register.kind == "durable" else READS_PER_BURST):
-            floor, value = register.floor, redis.call(f"GET {register.key}")
-            register.check(floor, value)
-            register.floor = max(register.floor, int(value or 0))
-            self.done["reads"] += 1
+    def read_register(self, redis, register):
+        floor, value = register.floor, redis.call(f"GET {register.key}")
+        register.check(floor, value)
+        register.floor = max(register.floor, int(value or 0))
+        self.done["reads"] += 1
 
-    def append(self, redis, member, _kind):
+    def append(self, redis, member, _database):
         for value in self.values:
             redis.call(f"RPUSH list:{member} {value}")
             yield self.appended[member].append(value)
 
-    def track(self, redis, member, _kind):
+    def track(self, redis, member, _database):
         redis.call("CLIENT TRACKING ON")
         self.caches[member] = redis.cache
         while True:
             register = random.choice(list(self.registers.values()))
-            redis.call(f"SELECT {DATABASES[register.kind]}")
+            redis.call(f"SELECT {register.database}")
             if register.key not in redis.cache:
                 redis.cache[register.key] = redis.call(f"GET {register.key}")
             yield
 
-    def fill(self, redis, _member, _kind):
+    def fill(self, redis, _member, _database):
         """Only a hit counts as progress."""
         while not self.stopped:
             floor = self.copy.floor
@@ -178,7 +171,7 @@ class Workload:
             elif value is not None:
                 yield self.copy.check(floor, value)
 
-    def invalidate(self, redis, _member, _kind):
+    def invalidate(self, redis, _member, _database):
         for command in itertools.cycle(["DEL", "EVAL \"redis.call('del', KEYS[1])\" 1"]):
             self.row += 1
             redis.call(f"{command} {self.copy.key}")
@@ -207,9 +200,9 @@ class Workload:
     def audit(self, member):
         with self.connect(member) as redis:
             for register in self.all_registers():
-                redis.call(f"SELECT {DATABASES[register.kind]}")
+                redis.call(f"SELECT {register.database}")
                 register.check(register.floor, redis.call(f"GET {register.key}"))
-            redis.call(f"SELECT {DATABASES['durable']}")
+            redis.call("SELECT 0")
             for writer in MEMBERS:
                 stored = [int(value) for value in redis.call(f"LRANGE list:{writer} 0 -1")]
                 assert len(stored) == len(set(stored)), f"list:{writer} has a duplicate"
@@ -235,22 +228,15 @@ def succeeds(function, *arguments):
         return False
 
 
-def near_hits(cluster):
-    return sum(cluster.metric(member, "triune_redis_near_hits_total") or 0 for member in MEMBERS)
-
-
 @pytest.mark.case("gate", faults=4, data_groups=2)
 @pytest.mark.case("long", faults=50, data_groups=0)
 @pytest.mark.case("long", faults=50, data_groups=2)
 def test_consistency(new_cluster, faults, data_groups):
-    flags = ["--listeners=etcd,redis,admin", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
-    cluster = new_cluster(flags)
+    cluster = new_cluster(["--listeners=etcd,redis,admin"])
     cluster.start_all(data_groups)
     cluster.spread_slots()
     workload = Workload(cluster)
     for _ in itertools.chain([None], cluster.faults(faults)):
-        hits = near_hits(cluster)
         workload.await_progress()
-        cluster.until("near copies serve reads", lambda: near_hits(cluster) > hits)
     workload.finish()
     print(f"{next(workload.values)} writes, {workload.done['reads']} reads")

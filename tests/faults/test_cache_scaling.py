@@ -34,7 +34,7 @@ STEP_SECONDS_MAX = 600
 
 
 class Keys:
-    """Durable keys in a database of their own. A batch shares a hash tag, so one command covers it."""
+    """Keys in a database of their own. A batch shares a hash tag, so one command covers it."""
 
     DATABASE, BATCHES = 1, 1000
 

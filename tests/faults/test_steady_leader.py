@@ -3,7 +3,7 @@
 Three members with default settings share this machine with two busy loops and three loads that never wait:
 
     SET      50 connections with a pipeline of 16, on 200,000 keys
-    order    64 clients commit a compare, a key, a durable cache entry and a record
+    order    64 clients commit a compare, a key, a cache entry and a record
     produce  four librdkafka producers with 1,024 records of 1 KiB in flight each
 
 It fails if a member starts an election, even a pre-vote, or if the term or the leader of a group changes. It also

@@ -121,9 +121,8 @@ def test_tracked_keys(single):
     await_usage(single, 0, "cache.tracking_bytes_max", 256 * (MIB - KIB))
 
 
-@pytest.mark.parametrize("memory_databases", ["none", "0"])
-def test_fill_tokens(single, memory_databases):
-    redis = redis_client(single, start(single, f"--cache-memory-databases={memory_databases}"))
+def test_fill_tokens(single):
+    redis = redis_client(single, start(single))
 
     def miss(number):
         return redis.execute_command("FILL.GET", str(number).ljust(64 * KIB - 200), 3_600_000, 0)
@@ -133,18 +132,15 @@ def test_fill_tokens(single, memory_databases):
     assert miss(256) is None
 
 
-@pytest.mark.parametrize(
-    ("memory_databases", "metric"),
-    [("none", "triune_cache_durable_dropped_marks_total"), ("0", "triune_cache_dropped_marks_total")],
-)
-def test_invalidated_keys(single, memory_databases, metric):
-    flags = f"--cache-memory-databases={memory_databases}", "--cache-invalidation-window=1h"
-    redis = redis_client(single, start(single, *flags))
+def test_invalidated_keys(single):
+    redis = redis_client(single, start(single, "--cache-invalidation-window=1h"))
     keys = [f"{number:03}".ljust(64 * KIB - 200) for number in range(513)]
     for key in keys:
         redis.execute_command("INVALIDATE", key)
     assert [redis.pipeline().set(key, "v").ttl(key).execute()[1] for key in keys[:2]] == [-1, 1]
-    single.until("the dropped mark is counted", lambda: single.metric(0, metric) == 1)
+    single.until(
+        "the dropped mark is counted", lambda: single.metric(0, "triune_cache_durable_dropped_marks_total") == 1
+    )
     single.until("the status says so", lambda: "may keep stale values" in triune(single, "status"))
 
 

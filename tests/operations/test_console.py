@@ -290,7 +290,7 @@ def check_faults(cluster, visit, leader):
 
 
 def test_pages(cluster, postgres, visit):
-    cluster.flags += ["--cache-memory-databases=9", "--etcd-quota=4MiB"]
+    cluster.flags += ["--etcd-quota=4MiB"]
     cluster.add_source(postgres)
     cluster.start_all(data_groups=2)
     cluster.spread_slots()

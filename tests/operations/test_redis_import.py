@@ -468,7 +468,6 @@ def check_bad_files(cluster, source, target):
 def check_bad_keys(cluster, source, target):
     connect(source.address, 9).set("cached", 1)
     source.redis.save()
-    triune(cluster, "import redis source.rdb --replace", "no durable database 9", status=1)
     triune(cluster, "import redis source.rdb --database 9=9", "imported 1 keys")
     connect(source.address, 9).flushdb()
     call_all(
@@ -523,14 +522,14 @@ def check_full_target(cluster, source, target):
     assert scan(target) == {b"wide0"}
     call_all(source.redis, (["SET", f"wide{n}", os.urandom(1 << 20)] for n in range(80)))
     source.redis.save()
+    target.execute_command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     triune(cluster, "import redis --database 0=9 --replace source.rdb", "has evicted keys", status=1)
 
 
 @pytest.mark.long
 def test_errors(new_cluster):
     """Each step uses the data that the previous one leaves."""
-    flags = ["--listeners=redis,admin", "--cache-memory-databases=9", "--maxmemory-policy=allkeys-lru"]
-    cluster = new_cluster(flags, proxied=False)
+    cluster = new_cluster(["--listeners=redis,admin"], proxied=False)
     cluster.start_all()
     source, target = Server(cluster, "redis", "source"), connect(cluster.addresses("redis")[0])
     check_bad_files(cluster, source, target)

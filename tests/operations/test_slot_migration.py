@@ -10,8 +10,6 @@ from support import install
 
 pytestmark = pytest.mark.timed
 
-DATABASES = {"memory": 0, "durable": 8}
-
 
 @pytest.fixture(scope="module")
 def client():
@@ -19,19 +17,16 @@ def client():
     return install.go_program(module, Path(__file__).with_name("slot_migration.go"))
 
 
-@pytest.mark.case("long", storage="memory", rate=30_000, keys=300_000, rounds=12)
-@pytest.mark.case("long", storage="durable", rate=3000, keys=300_000, rounds=12)
-def test_migration_under_load(cluster, client, storage, rate, keys, rounds):
-    cluster.flags += ["--cache-memory-databases=0-7", f"--redis-cluster-database={DATABASES[storage]}"]
+@pytest.mark.case("long", rate=3000, keys=300_000, rounds=12)
+def test_migration_under_load(cluster, client, rate, keys, rounds):
     cluster.start_all(data_groups=2)
     for slots, group in zip(["5461-10922", "10923-16383"], cluster.data_group_ids):
         cluster.admin("slots", "move", slots, f"--to={group}")
 
-    def owners():
+    def leaders():
         return {it["owner"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}
 
-    cluster.until("each member owns a third", lambda: owners() == {"m0", "m1", "m2"})
+    cluster.until("each member leads a third", lambda: leaders() == {"m0", "m1", "m2"})
     etcd = cluster.addresses("etcd")[0]
-    # Only a memory database must sustain the rate with short pauses.
-    flags = [f"-rate={rate}", f"-keys={keys}", f"-moves={rounds}", f"-limits={storage == 'memory'}"]
+    flags = [f"-rate={rate}", f"-keys={keys}", f"-moves={rounds}"]
     subprocess.run([*client, *flags, cluster.binary, etcd, *cluster.addresses("redis-cluster")], check=True)

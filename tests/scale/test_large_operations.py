@@ -1,7 +1,7 @@
 """Operations on a million keys or elements do not block other clients for longer than WAIT_SECONDS_MAX.
 
-Latency probes send one small write after another to the key-value store, to a durable and a memory database, and to
-the queue. They use the same member as the large operation.
+Latency probes send one small write after another to the key-value store, the cache and the queue. They use the same
+member as the large operation.
 """
 
 import itertools
@@ -25,16 +25,14 @@ from support.cluster import FIRST_DATA_GROUP, MEMBERS, TIMEOUT_SECONDS, backgrou
 pytestmark = [pytest.mark.case("long", keys=1_000_000), pytest.mark.timed]
 
 WAIT_SECONDS_MAX = 0.5
-DURABLE, MEMORY = 0, 8
-CLASSES = {"durable": DURABLE, "memory": MEMORY}
 LEASE = 7
 # The time in which the flushes that follow an operation have run.
 AFTERMATH_SECONDS = 2.5
 # The member that falls behind. It never leads.
 FOLLOWER = 2
-FLAGS = [f"--cache-memory-databases={MEMORY}-15", "--consensus-snapshot-entries=500"]
-# The probes' keys are in other databases than those of the scenarios, which flush theirs.
-PROBE_DATABASES = {"durable": DURABLE + 1, "memory": MEMORY + 1}
+FLAGS = ["--consensus-snapshot-entries=500"]
+# The scenarios use database 0, and flush it.
+PROBE_DATABASE = 1
 PROCESSES = multiprocessing.get_context("spawn")
 
 
@@ -89,8 +87,8 @@ def connect(name, ports):
     if name == "etcd":
         etcd = Etcd(ports["etcd"])
         return lambda: etcd.call("kv/put", key=text("probe"))
-    if name in PROBE_DATABASES:
-        redis = Redis(ports["redis"], PROBE_DATABASES[name])
+    if name == "redis":
+        redis = Redis(ports["redis"], PROBE_DATABASE)
         return lambda: redis.call("INCR", "probe")
     producer = Producer({"bootstrap.servers": f"{HOST}:{ports['kafka']}", "linger.ms": 0, "log_level": 0})
 
@@ -151,7 +149,7 @@ class Bench:
         self.create_topic("probe", 1)
         # All probes stay in group 0.
         cluster.add_data_groups(1)
-        self.probes = {name: Probe(name, self.ports) for name in ("etcd", *CLASSES, "kafka")}
+        self.probes = {name: Probe(name, self.ports) for name in ("etcd", "redis", "kafka")}
 
     def start(self, member):
         self.cluster.start(member, f"--consensus-priority={0 if member == FOLLOWER else 255}")
@@ -181,7 +179,7 @@ class Bench:
     def etcd(self, path, **request):
         return Etcd(self.ports["etcd"]).call(path, **request)
 
-    def redis(self, database):
+    def redis(self, database=0):
         return Redis(self.ports["redis"], database)
 
     def create_topic(self, name, partitions):
@@ -262,46 +260,43 @@ def test_leases(bench):
 
 
 def test_collections(bench):
-    for name, database in CLASSES.items():
-        redis = bench.redis(database)
-        redis.fill(bench.keys, ["HSET", "hash"], lambda n: (n, "v"))
-        redis.fill(bench.keys, ["ZADD", "zset"], lambda n: (n, n))
-        redis.fill(bench.keys, ["SADD", "set"], lambda n: [n])
-        redis.fill(bench.keys, ["RPUSH", "list"], lambda n: [n])
-        for command in ("HGETALL hash", "DEL hash", "ZREMRANGEBYRANK zset 0 -10", "PEXPIRE set 1", "LTRIM list 0 10"):
-            with bench.measuring(f"{command}, {name}"):
-                redis.call(*command.split())
+    redis = bench.redis()
+    redis.fill(bench.keys, ["HSET", "hash"], lambda n: (n, "v"))
+    redis.fill(bench.keys, ["ZADD", "zset"], lambda n: (n, n))
+    redis.fill(bench.keys, ["SADD", "set"], lambda n: [n])
+    redis.fill(bench.keys, ["RPUSH", "list"], lambda n: [n])
+    for command in ("HGETALL hash", "DEL hash", "ZREMRANGEBYRANK zset 0 -10", "PEXPIRE set 1", "LTRIM list 0 10"):
+        with bench.measuring(command):
+            redis.call(*command.split())
 
 
 def test_databases(bench):
-    for name, database in CLASSES.items():
-        redis = bench.redis(database)
-        redis.fill(bench.keys, ["MSET"], lambda n: (n, "v"))
-        for command in ("KEYS *", "FLUSHDB"):
-            with bench.measuring(f"{command}, {name}"):
-                redis.call(*command.split())
-    for database in CLASSES.values():
+    redis = bench.redis()
+    redis.fill(bench.keys, ["MSET"], lambda n: (n, "v"))
+    for command in ("KEYS *", "FLUSHDB"):
+        with bench.measuring(command):
+            redis.call(*command.split())
+    for database in 0, 8:
         bench.redis(database).fill(bench.keys, ["MSET"], lambda n: (n, "v"))
     with bench.measuring("FLUSHALL"):
-        bench.redis(DURABLE).call("FLUSHALL")
+        redis.call("FLUSHALL")
 
 
 def test_moves(bench):
-    for name, database in CLASSES.items():
-        redis, key, written = bench.redis(database), f"{{{name}}}", itertools.count()
-        redis.fill(bench.keys, ["HSET", key], lambda n: (n, "v" * 16))
-        is_moving = True
+    redis, key, written = bench.redis(), "{hash}", itertools.count()
+    redis.fill(bench.keys, ["HSET", key], lambda n: (n, "v" * 16))
+    is_moving = True
 
-        def write():
-            while is_moving:
-                redis.call("HSET", key, f"new{next(written)}", "v")
+    def write():
+        while is_moving:
+            redis.call("HSET", key, f"new{next(written)}", "v")
 
-        writer = background(write)
-        with bench.measuring(f"moving the slot of a busy hash, {name}"):
-            bench.triune("slots", "move", key, f"--to={FIRST_DATA_GROUP}")
-        is_moving = False
-        writer.join()
-        assert redis.call("HLEN", key) == b":%d" % (bench.keys + next(written))
+    writer = background(write)
+    with bench.measuring("moving the slot of a busy hash"):
+        bench.triune("slots", "move", key, f"--to={FIRST_DATA_GROUP}")
+    is_moving = False
+    writer.join()
+    assert redis.call("HLEN", key) == b":%d" % (bench.keys + next(written))
 
 
 def test_topics(bench):
@@ -326,7 +321,7 @@ def test_topics(bench):
 def test_snapshots(bench):
     bench.cluster.stop(f"m{FOLLOWER}")
     bench.put_keys()
-    bench.redis(DURABLE).fill(bench.keys, ["MSET"], lambda n: (n, "v"))
+    bench.redis().fill(bench.keys, ["MSET"], lambda n: (n, "v"))
     with bench.measuring("a snapshot for a member that is behind"):
         bench.start(FOLLOWER)
         bench.cluster.await_ready()

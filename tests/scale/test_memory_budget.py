@@ -23,7 +23,6 @@ from support.cluster import MEMBERS, TIMEOUT_SECONDS
 
 MIB = 1 << 20
 SMALL, LARGE = 10, 900_000
-DURABLE, MEMORY = 0, 8
 CLIENTS = 4
 # The member that restarts. It has the lowest priority in elections.
 FOLLOWER = 2
@@ -38,7 +37,7 @@ REJECTIONS = ("memory budget", "maxmemory", "database space exceeded", "Disk err
 class Members:
     def __init__(self, cluster, budgets):
         self.cluster, self.budgets = cluster, budgets
-        cluster.flags += [f"--cache-memory-databases={MEMORY}", f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
+        cluster.flags += [f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
         for member in MEMBERS:
             self.start(member)
         cluster.await_ready()
@@ -60,9 +59,8 @@ class Members:
         print(f"{time.strftime('%T')} {after}: MiB allocated/resident/peak {' '.join(stats)}")
         assert all(peak <= budget for peak, budget in zip(peaks, self.budgets)), "a member has exceeded its budget"
 
-    def redis(self, database, commands, member=0):
+    def redis(self, commands, member=0):
         """Sends a pipeline of commands whose replies have one line each. Returns the first error, if there is one."""
-        commands = [(b"SELECT", b"%d" % database), *commands]
 
         def encode(words):
             return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words)
@@ -104,13 +102,10 @@ def put_keys(members, size, batch):
     return count, members.etcd("kv/txn", {"success": puts}, batch % 2).get("message")
 
 
-def set_keys(database):
-    def write(members, size, batch):
-        count = 2000 if size == SMALL else 1
-        commands = [(b"SET", key, b"x" * size) for key in keys(size, batch, count)]
-        return count, members.redis(database, commands, batch % 2)
-
-    return write
+def set_keys(members, size, batch):
+    count = 2000 if size == SMALL else 1
+    commands = [(b"SET", key, b"x" * size) for key in keys(size, batch, count)]
+    return count, members.redis(commands, batch % 2)
 
 
 def produce(members, size, _batch):
@@ -120,7 +115,7 @@ def produce(members, size, _batch):
     return count, done.stderr.decode().splitlines()[0] if done.returncode else None
 
 
-WRITERS = {"etcd": put_keys, "durable": set_keys(DURABLE), "memory": set_keys(MEMORY), "kafka": produce}
+WRITERS = {"etcd": put_keys, "redis": set_keys, "kafka": produce}
 LOADS = {
     f"{name}-{kind}": (write, size)
     for name, write in WRITERS.items()
@@ -174,8 +169,7 @@ def restart_and_catch_up(members):
 
 def delete_all(members):
     cluster = members.cluster
-    for database in DURABLE, MEMORY:
-        cluster.until("the cache is empty", lambda: not members.redis(database, [(b"FLUSHDB",)]))
+    cluster.until("the cache is empty", lambda: not members.redis([(b"FLUSHDB",)]))
     deleted = members.await_etcd("kv/deleterange", {"key": text(b"\0"), "range_end": text(b"\0")})
     members.await_etcd("kv/compaction", {"revision": deleted["header"]["revision"]})
     alarms = members.await_etcd("maintenance/alarm", {"action": "GET"}).get("alarms", [])

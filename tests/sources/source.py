@@ -24,7 +24,7 @@ from support import HOST
 from support.postgres import migration
 
 CACHE_DATABASE = 8
-MEMBER_FLAGS = ["--listeners=etcd,redis,kafka,admin", f"--cache-memory-databases={CACHE_DATABASE}"]
+MEMBER_FLAGS = ["--listeners=etcd,redis,kafka,admin"]
 # PostgreSQL needs no fsync, because only processes are killed.
 POSTGRES_SETTINGS = ["fsync = off", "deadlock_timeout = 20ms", "timezone = 'UTC'"]
 ROLES = """

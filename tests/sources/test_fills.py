@@ -6,10 +6,9 @@ from sources.source import CACHE_DATABASE
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("database", [0, CACHE_DATABASE], ids=["durable", "memory"])
-def test_invalidation_revokes_token(start_servers, database):
+def test_invalidation_revokes_token(start_servers):
     servers = start_servers()
-    with servers.cache(database) as cache:
+    with servers.cache() as cache:
 
         def miss(key):
             _, token = cache.execute_command("FILL.GET", key, 3_600_000, 0)
@@ -18,7 +17,7 @@ def test_invalidation_revokes_token(start_servers, database):
         revoked = miss("changed")
         kept = miss("unchanged")
         # The key is missing, so there is no value to delete.
-        servers.postgres.sql(f"SELECT triune.invalidate({database}, 'changed')")
+        servers.postgres.sql(f"SELECT triune.invalidate({CACHE_DATABASE}, 'changed')")
         servers.await_source()
 
         assert cache.execute_command("FILL.SET", "changed", revoked, "stale") == 0

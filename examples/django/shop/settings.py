@@ -20,7 +20,6 @@ if "KAFKA_USER" in os.environ:
         "sasl.password": os.environ["KAFKA_PASSWORD"],
     }
 
-# With `triune dev`, database 8 is in memory and 0 is durable.
 CACHE_DATABASE = int(os.environ.get("CACHE_DATABASE", 8))
 CACHES = {
     "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"{REDIS_URL}/{CACHE_DATABASE}"}

@@ -15,15 +15,16 @@ public class JedisClient {
         try (var cluster = RedisClusterClient.create(HostAndPort.from("127.0.0.1:" + args[1]))) {
             check(keepsValues(cluster, "cluster"));
         }
-        var memory = RedisClient.create("redis://127.0.0.1:" + args[0]);
-        var durable = RedisClient.create("redis://127.0.0.1:" + args[0] + "/8");
-        var messages = subscribe(memory);
+        var client = RedisClient.create("redis://127.0.0.1:" + args[0]);
+        var other = RedisClient.create("redis://127.0.0.1:" + args[0] + "/8");
+        var messages = subscribe(client);
         for (int round = 0; ; round++) {
             String value = String.valueOf(round);
-            check(keepsValues(durable, value));
-            check(memory.publish(KEY, value) == 1);
+            check(keepsValues(other, value));
+            check(client.publish(KEY, value) == 1);
             while (!messages.take().equals(value)) {}
-            System.out.println(keepsValues(memory, value) ? "ok" : "lost");
+            check(keepsValues(client, value));
+            System.out.println("ok");
         }
     }
 

@@ -39,26 +39,23 @@ func main() {
 	cluster.Close()
 
 	addr := "127.0.0.1:" + os.Args[1]
-	memory := redis.NewClient(&redis.Options{Addr: addr})
-	durable := redis.NewClient(&redis.Options{Addr: addr, DB: 8})
-	subscriber := memory.Subscribe(ctx, "go")
+	client := redis.NewClient(&redis.Options{Addr: addr})
+	other := redis.NewClient(&redis.Options{Addr: addr, DB: 8})
+	subscriber := client.Subscribe(ctx, "go")
 	must(subscriber.Receive(ctx))
 	events := subscriber.ChannelWithSubscriptions()
 	for round := 0; ; round++ {
 		value := fmt.Sprint(round)
-		check(keepsValues(durable, value))
-		check(must(memory.Publish(ctx, "go", value).Result()) <= 1)
+		check(keepsValues(other, value))
+		check(must(client.Publish(ctx, "go", value).Result()) <= 1)
 		for event := range events {
 			if message, isMessage := event.(*redis.Message); !isMessage {
-				check(must(memory.Publish(ctx, "go", value).Result()) == 1)
+				check(must(client.Publish(ctx, "go", value).Result()) == 1)
 			} else if message.Payload == value {
 				break
 			}
 		}
-		if keepsValues(memory, value) {
-			fmt.Println("ok")
-		} else {
-			fmt.Println("lost")
-		}
+		check(keepsValues(client, value))
+		fmt.Println("ok")
 	}
 }

@@ -23,18 +23,19 @@ async function main() {
   assert(await keepsValues(cluster, "cluster"));
   cluster.disconnect();
 
-  const [memory, durable, subscriber] = [0, 8, 0].map((db) => new Redis({ host, port, db }));
+  const [client, other, subscriber] = [0, 8, 0].map((db) => new Redis({ host, port, db }));
   const messages = on(subscriber, "message");
   await subscriber.subscribe("js");
   let value;
   // After a reconnect, the reply to PING follows that to the library's own SUBSCRIBE.
-  subscriber.on("ready", () => subscriber.ping().then(() => memory.publish("js", value)));
+  subscriber.on("ready", () => subscriber.ping().then(() => client.publish("js", value)));
   for (let round = 0; ; round++) {
     value = String(round);
-    assert(await keepsValues(durable, value));
-    assert((await memory.publish("js", value)) <= 1);
+    assert(await keepsValues(other, value));
+    assert((await client.publish("js", value)) <= 1);
     while ((await messages.next()).value[1] !== value);
-    console.log((await keepsValues(memory, value)) ? "ok" : "lost");
+    assert(await keepsValues(client, value));
+    console.log("ok");
   }
 }
 

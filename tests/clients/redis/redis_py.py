@@ -25,14 +25,15 @@ with redis.Redis("127.0.0.1", port, 8, protocol=3, cache_config=CacheConfig()) a
     assert caching.hget("py:hash", "field") == b"value"
     assert caching.get_cache().size == 1
 
-memory, durable = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))
-subscriber = memory.pubsub()
+client, other = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))
+subscriber = client.pubsub()
 subscriber.subscribe("py")
 assert next(subscriber.listen())["type"] == "subscribe"
 for value in (b"%d" % number for number in itertools.count()):
-    assert keeps_values(durable, value)
-    assert memory.publish("py", value) <= 1
+    assert keeps_values(other, value)
+    assert client.publish("py", value) <= 1
     while (message := subscriber.get_message(timeout=1)) is None or message["data"] != value:
         if message and message["type"] == "subscribe":
-            assert memory.publish("py", value) == 1
-    print("ok" if keeps_values(memory, value) else "lost")
+            assert client.publish("py", value) == 1
+    assert keeps_values(client, value)
+    print("ok")

@@ -50,15 +50,13 @@ func main() {
 	cluster.writer.Close()
 	cluster.reader.Close()
 
-	memory, durable := connect(os.Args[1], 0), connect(os.Args[1], 8)
+	databases := []pair{connect(os.Args[1], 0), connect(os.Args[1], 8)}
 	for round := 0; ; round++ {
-		if !durable.caches(fmt.Sprint(round)) {
-			panic("lost a durable value")
+		for _, database := range databases {
+			if !database.caches(fmt.Sprint(round)) {
+				panic("lost a value")
+			}
 		}
-		if memory.caches(fmt.Sprint(round)) {
-			fmt.Println("ok")
-		} else {
-			fmt.Println("lost")
-		}
+		fmt.Println("ok")
 	}
 }

@@ -1,9 +1,9 @@
 """Clusters that several tests of the Redis port use."""
 
 
-def start_without_replica(new_cluster, *flags):
+def start_without_replica(new_cluster):
     """Starts four members with all slots in one data group. Returns the Redis port of the member that lacks it."""
-    cluster = new_cluster(["--listeners=redis,admin", *flags], proxied=False, size=4)
+    cluster = new_cluster(["--listeners=redis,admin"], proxied=False, size=4)
     cluster.start_all(data_groups=1)
     cluster.spread_slots()
     # Otherwise the group could still move to that member.

@@ -1,9 +1,9 @@
 """Stock Redis clients work through a leader failover, connected to a follower.
 
 A client program takes the standalone port and the cluster port. It checks its library's cluster mode once. Then it
-repeats a round of commands in databases 0 and 8 and prints a line for each round: "ok", or "lost" if a value of
-database 0 was missing. It exits at the first call that fails. The leader's crash disconnects the subscribers, so a
-client resends its message when its library has subscribed again.
+repeats a round of commands in databases 0 and 8 and prints "ok" for each round. It exits at the first call that fails,
+or if a value is missing. The leader's crash disconnects the subscribers, so a client resends its message when its
+library has subscribed again.
 """
 
 import subprocess
@@ -34,12 +34,8 @@ def cli(port, *args, script=""):
     return subprocess.run(command, input=script, capture_output=True, text=True, timeout=TIMEOUT_SECONDS).stdout.split()
 
 
-def serving_owner(members):
-    """Returns the ports of the member that owns the memory databases, once each of `members` takes a write."""
-    if all(cli(ports["redis"], "set", "ready", "1") == ["OK"] for ports in members):
-        return next(
-            (ports for ports in members if "triune_owner:1" in cli(ports["redis"], "info", "replication")), None
-        )
+def accept_writes(members):
+    return all(cli(ports["redis"], "set", "ready", "1") == ["OK"] for ports in members)
 
 
 def check_tools(ports):
@@ -89,21 +85,22 @@ def clients(selection):
 @pytest.mark.case("gate", selection="basic")
 @pytest.mark.case("long", selection="all")
 def test_failover(cluster, clients):
-    cluster.flags += ["--listeners=redis,admin", "--cache-memory-databases=0-7"]
+    cluster.flags += ["--listeners=redis,admin"]
     cluster.start_all()
-    owner = cluster.until("there is an owner", lambda: serving_owner(cluster.ports))
-    followers = [ports for ports in cluster.ports if ports != owner]
-    for ports in (owner, followers[0]):
+    cluster.until("all members accept writes", lambda: accept_writes(cluster.ports))
+    leader = cluster.leader()
+    followers = [cluster.ports[member] for member in cluster.members if member != leader]
+    for ports in (cluster.ports[leader], followers[0]):
         check_tools(ports)
 
-    # One of the two followers becomes the owner, and the other keeps forwarding.
+    # One of the two followers becomes the leader, and the other keeps forwarding.
     for index, (name, program) in enumerate(clients.items()):
         start_client(cluster, name, program, followers[index % 2])
     await_rounds(cluster, clients)
     # Jedis waits only 2 s for a reply, which an election can exceed. It must work again afterwards.
     jedis = cluster.processes.pop("jedis", None)
-    cluster.stop(f"m{cluster.ports.index(owner)}")
-    cluster.until("there is a new owner", lambda: serving_owner(followers))
+    cluster.stop(f"m{leader}")
+    cluster.until("the others accept writes", lambda: accept_writes(followers))
     await_rounds(cluster, clients.keys() - {"jedis"})
     if jedis:
         print("jedis:", "did not notice the election" if jedis.poll() is None else "failed during the election")
@@ -112,5 +109,3 @@ def test_failover(cluster, clients):
         (cluster.directory / "jedis.out").unlink()
         start_client(cluster, "jedis", clients["jedis"], followers[0])
         await_rounds(cluster, clients)
-    for name in clients:
-        assert lines(cluster, name).count("lost") <= 1, f"{name} lost values more than once"

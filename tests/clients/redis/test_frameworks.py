@@ -73,12 +73,11 @@ class Round:
         return f"all {len(queued)} jobs ran, {repeated} of them twice; {self.sent - len(queued)} could not be queued"
 
 
-@pytest.mark.parametrize("database", [0, 9], ids=["durable", "memory"])
 @pytest.mark.parametrize("framework", ["bullmq", "celery", "huey", "sidekiq", "redisson"])
-def test_features(enter, tmp_path, framework, database):
+def test_features(enter, tmp_path, framework):
     """The producer and the workers connect to different members."""
     program = framework_program(framework, "with")
-    urls = [f"redis://{HOST}:{port}/{database}" for port in enter(DevCluster(["--listeners=redis"])).start_redis()]
+    urls = [f"redis://{HOST}:{port}/0" for port in enter(DevCluster(["--listeners=redis"])).start_redis()]
     # Celery's workers import the program as a module.
     env = os.environ | {"PYTHONPATH": Path(__file__).with_name("frameworks")}
     # Unlike the timeout of `run`, this one also stops the workers.
@@ -91,7 +90,7 @@ def test_features(enter, tmp_path, framework, database):
 @pytest.mark.case("long", framework="celery", data_groups=0)
 @pytest.mark.case("long", framework="rq", data_groups=0)
 def test_no_job_is_lost_in_failover(cluster, framework, data_groups):
-    """Kills and pauses the leader during a backlog. Neither the members nor the URL choose a database.
+    """Kills and pauses the leader during a backlog. The URL chooses no database.
 
     In a data group, the reply to a pop can be lost with the leader. Only BullMQ takes its jobs in a script, which is
     retried.

@@ -16,17 +16,16 @@ from support import ROOT
 from support.cluster import DevCluster
 
 CARGO_TEST = "cargo test --quiet --workspace --test keyspace --"
-CLASSES = "--cache-memory-databases=8-15"
 
 
 @pytest.mark.case("long", minutes=10)
 def test_replies_match_redis(enter, minutes):
-    fuzz(enter(DevCluster(["--listeners=redis", CLASSES])).start_redis(), minutes)
+    fuzz(enter(DevCluster(["--listeners=redis"])).start_redis(), minutes)
 
 
 @pytest.mark.case("long", minutes=10)
 def test_replies_match_redis_without_a_replica(new_cluster, minutes):
-    fuzz([start_without_replica(new_cluster, CLASSES)], minutes)
+    fuzz([start_without_replica(new_cluster)], minutes)
 
 
 def fuzz(ports, minutes):

@@ -1,8 +1,7 @@
 """Redis' own test suite, unmodified, against a new cluster for each unit.
 
-Database 0 is the suite's --singledb and is in memory here; 9 is the suite's default and durable. With three members,
-the tests connect to one that is not the owner. With four, all slots are in one data group, and the tests connect to the
-member that has no replica. To select tests, pass `--upstream-args='--only /BLPOP'`.
+With three members, the tests connect to a follower. With four, all slots are in one data group, and the tests connect
+to the member that has no replica. To select tests, pass `--upstream-args='--only /BLPOP'`.
 """
 
 import getpass
@@ -27,7 +26,6 @@ pytestmark = pytest.mark.long
 VERSION = "7.0.15"
 SHA256 = "4b1dc4ee6d622a09fff9c6777191209750fb5e5a725ef78ea012d6eef4c22982"
 SKIPS = Path(__file__).with_name("suite.skip")
-CLASSES = "--cache-memory-databases=0-7"
 UNSUPPORTED = "debug repl config-maxmemory config-resetstat save reset pfdebug".split()
 TAGS = " ".join(["-slow", *(f"-needs:{feature}" for feature in UNSUPPORTED)])
 # In all other units, every test has one of these tags, or needs its own server or gigabytes of memory.
@@ -83,11 +81,11 @@ def port(enter, new_cluster, members, pytestconfig):
         install.programs("redis-server")
         return start_standalone_redis(new_cluster(size=0), "redis-server")
     if members == 4:
-        return start_without_replica(new_cluster, CLASSES)
-    cluster = enter(DevCluster(["--listeners=redis", CLASSES], members))
+        return start_without_replica(new_cluster)
+    cluster = enter(DevCluster(["--listeners=redis"], members))
     ports = cluster.start_redis()
-    is_owner = "triune_owner:1" in output("redis-cli", "-p", ports[0], "info", "replication")
-    return ports[1] if is_owner and members > 1 else ports[0]
+    is_leader = "triune_owner:1" in output("redis-cli", "-p", ports[0], "info", "replication")
+    return ports[1] if is_leader and members > 1 else ports[0]
 
 
 def test_skip_list_is_short():
@@ -95,16 +93,13 @@ def test_skip_list_is_short():
 
 
 @pytest.mark.parametrize("unit", UNITS)
-@pytest.mark.parametrize("database", [0, 9], ids=["memory", "durable"])
 @pytest.mark.parametrize("members", [1, 3, 4], ids="members{}".format)
-def test_unit(suite, port, ports, upstream_args, tmp_path, members, database, unit):
+def test_unit(suite, port, ports, upstream_args, tmp_path, members, unit):
     skips, log = tmp_path / "skip", tmp_path / "log"
-    skips.write_text("\n".join(re.findall(rf"(?m)^[{members}*]:[{database}*] (.*)", SKIPS.read_text())) + "\n")
+    skips.write_text("\n".join(re.findall(rf"(?m)^[{members}*] (.*)", SKIPS.read_text())) + "\n")
     command = ["tclsh", "tests/test_helper.tcl", "--host", HOST, "--port", str(port), "--tags", TAGS, "--single", unit]
     command += ["--baseport", str(next(ports)), "--timeout", "300", "--skipfile", skips]
     command += ["--durable", "--ignore-encoding", "--ignore-digest", *upstream_args]
-    if database == 0:
-        command.append("--singledb")
     with open(log, "w") as file:
         result = subprocess.run(command, cwd=suite, env=os.environ | {"TERM": "dumb"}, stdout=file, stderr=file)
     text = log.read_text(errors="replace")

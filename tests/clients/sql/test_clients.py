@@ -207,9 +207,9 @@ def test_txn_exec(enter, cluster, client):
     assert responses == expected, responses
     records = stores.new_records()
     assert records == [(name.encode(), b"4", []) for name in names], records
-    memory = Redis(HOST, cluster.ports[0]["redis"])
+    cache = Redis(HOST, cluster.ports[0]["redis"])
     for name in names:
-        values = [*memory.mget(f"a/{name}", f"b/{name}"), memory.execute_command("KV.GET", name)]
+        values = [*cache.mget(f"a/{name}", f"b/{name}"), cache.execute_command("KV.GET", name)]
         assert values == [b"1", b"2", b"3"], (name, values)
 
 

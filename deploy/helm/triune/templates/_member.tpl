@@ -2,8 +2,8 @@
 {{- define "triune.member" -}}
 {{- include "triune.pod" . }}
 serviceAccountName: {{ include "triune.serviceAccount" . }}
-# A leader may need five minutes to copy the cache's memory databases to its successor.
-terminationGracePeriodSeconds: 330
+# A member transfers its leaderships before it exits. One that is killed meanwhile recovers as after a crash.
+terminationGracePeriodSeconds: 60
 {{- if .Values.affinity }}
 affinity: {{ toJson .Values.affinity }}
 {{- else if .Values.separateNodes }}

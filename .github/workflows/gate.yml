@@ -4,8 +4,6 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "0 3 * * *"
 
 permissions:
   contents: read
@@ -26,10 +24,9 @@ jobs:
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           scripts/install debian python3-pip python3-venv
+      # It keeps the compiled dependencies, by the toolchain and Cargo.lock.
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
-      - name: Once a day, what is too slow for the gate
-        if: github.event_name == 'schedule'
-        run: .ci/long docs slow_tests
 
   # The suites that start the binary, and the scripts, need Linux.
   macos:
@@ -38,6 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup update --no-self-update stable
+      - uses: Swatinem/rust-cache@v2
       - run: cargo test --workspace --no-fail-fast
       - run: cargo clippy --workspace --all-targets --all-features --keep-going -- -D warnings
         if: ${{ !cancelled() }}

@@ -30,6 +30,7 @@ from faults.archive_workload import (
     spans,
     triune,
 )
+from support import effort
 from support.buckets import BUCKET, KEY, REGION, SECRET
 from support.cluster import TIMEOUT_SECONDS, Cluster
 from support.processes import output
@@ -197,7 +198,7 @@ def test_incompatible_store_is_rejected(primary):
 
 
 @pytest.mark.case("long", store="directory", faults=9, outage=10)
-@pytest.mark.case("long", store="minio", faults=9, outage=600)
+@pytest.mark.case("long", store="minio", faults=9, outage=effort(60, 600))
 @pytest.mark.case("long", store="garage", faults=9, outage=10)
 @pytest.mark.case("long", store="seaweedfs", faults=9, outage=10)
 def test_disaster_recovery(new_cluster, primary, server, url, store, faults, outage):

@@ -23,7 +23,7 @@ from http.client import HTTPException
 
 import pytest
 
-from support import HOST
+from support import HOST, effort
 from support.cluster import MEMBERS, background
 
 DATABASES = 0, 8
@@ -229,8 +229,8 @@ def succeeds(function, *arguments):
 
 
 @pytest.mark.case("gate", faults=4, data_groups=2)
-@pytest.mark.case("long", faults=50, data_groups=0)
-@pytest.mark.case("long", faults=50, data_groups=2)
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=0)
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=2)
 def test_consistency(new_cluster, faults, data_groups):
     cluster = new_cluster(["--listeners=etcd,redis,admin"])
     cluster.start_all(data_groups)

@@ -5,6 +5,7 @@ import itertools
 import pytest
 
 from faults import commit_workload
+from support import effort
 from support.cluster import FAULTS, Cluster
 from support.processes import output
 
@@ -37,8 +38,8 @@ def cluster(enter, new_postgres, data_groups):
 
 
 @pytest.mark.case("gate", faults=3, data_groups=2, txns=2000)
-@pytest.mark.case("long", faults=50, data_groups=0, txns=100_000)
-@pytest.mark.case("long", faults=50, data_groups=2, txns=100_000)
+@pytest.mark.case("long", faults=effort(11, 50), data_groups=0, txns=effort(20_000, 100_000))
+@pytest.mark.case("long", faults=effort(11, 50), data_groups=2, txns=effort(20_000, 100_000))
 def test_strict_serializability(cluster, faults, txns):
     workload = commit_workload.Workload(cluster, cluster.postgres)
     kinds = [FAULTS[0], *DATABASE_FAULTS, *FAULTS[1:]]

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from faults.queue_history import Events, identity
+from support import effort
 
 TOPIC, COPIERS = "transfers", 4
 FAULTS = [
@@ -63,8 +64,8 @@ def violations(sent, copied, read):
     return [f"{name}: {cases.total()}, such as {list(cases)[:3]}" for name, cases in found.items() if cases]
 
 
-@pytest.mark.case("long", faults=200, data_groups=0)
-@pytest.mark.case("long", faults=200, data_groups=2)
+@pytest.mark.case("long", faults=effort(20, 200), data_groups=0)
+@pytest.mark.case("long", faults=effort(20, 200), data_groups=2)
 def test_consume_transform_produce(new_cluster, monkeypatch, faults, data_groups):
     monkeypatch.setenv("KAFKA_SETTINGS", "socket.timeout.ms=5000", prepend=" ")
     cluster = new_cluster(["--listeners=kafka,etcd,admin"])

@@ -11,6 +11,7 @@ import pytest
 
 from faults import commit_workload, queue_workload
 from faults.zoned_cluster import DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES, ZonedCluster
+from support import effort
 from support.cluster import FAULT_SECONDS, background, du
 
 pytestmark = pytest.mark.timed
@@ -196,7 +197,7 @@ class Resizing:
 
 
 @pytest.mark.case("long", faults=0, mib=512)
-@pytest.mark.case("long", faults=50, mib=512)
+@pytest.mark.case("long", faults=effort(10, 50), mib=512)
 def test_resize_under_load(enter, postgres, kafka_jars, faults, mib):
     """Goes from 6 to 9 to 6 members. The first fault kills a zone.
 

@@ -3,14 +3,15 @@
 import pytest
 
 from faults import queue_workload
+from support import effort
 
 
 @pytest.mark.case("gate", faults=4, data_groups=2, disk="lossy", protocol="classic")
-@pytest.mark.case("long", faults=50, data_groups=0, disk="real", protocol="classic")
-@pytest.mark.case("long", faults=50, data_groups=0, disk="lossy", protocol="classic")
-@pytest.mark.case("long", faults=50, data_groups=2, disk="real", protocol="classic")
-@pytest.mark.case("long", faults=50, data_groups=2, disk="lossy", protocol="classic")
-@pytest.mark.case("long", faults=18, data_groups=2, disk="lossy", protocol="consumer")
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=0, disk="real", protocol="classic")
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=0, disk="lossy", protocol="classic")
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=2, disk="real", protocol="classic")
+@pytest.mark.case("long", faults=effort(9, 50), data_groups=2, disk="lossy", protocol="classic")
+@pytest.mark.case("long", faults=effort(9, 18), data_groups=2, disk="lossy", protocol="consumer")
 def test_delivery(new_cluster, kafka_jars, monkeypatch, faults, data_groups, disk, protocol):
     """With a lossy disk, a killed member loses what it has not synced."""
     monkeypatch.setenv("GROUP_PROTOCOL", protocol)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from support import ROOT, install
+from support import ROOT, effort, install
 from support.cluster import MEMBERS
 
 EXAMPLE = ROOT / "examples/node"
@@ -87,8 +87,8 @@ def _node_modules():
     install.npm(EXAMPLE, "--no-package-lock")
 
 
-@pytest.mark.case("long", faults=30, data_groups=0)
-@pytest.mark.case("long", faults=30, data_groups=2)
+@pytest.mark.case("long", faults=effort(6, 30), data_groups=0)
+@pytest.mark.case("long", faults=effort(6, 30), data_groups=2)
 def test_one_job_per_commit(new_cluster, new_postgres, faults, data_groups):
     cluster = new_cluster(["--listeners=etcd,redis,admin"], proxied=False)
     # PostgreSQL needs no fsync, because only processes are killed.

@@ -18,7 +18,7 @@ from threading import Event
 
 import pytest
 
-from support import install
+from support import effort, install
 from support.brokers import LARGE, Brokers, Topic, install_load
 from support.cluster import MEMBERS
 from support.processes import output, stored_bytes
@@ -106,7 +106,7 @@ def _load_generators():
     install_load()
 
 
-@pytest.mark.case("long", minutes=10)
+@pytest.mark.case("long", minutes=effort(2, 10))
 def test_no_election_under_overload(cluster, minutes):
     cluster.start_all()
     leader = cluster.leader()

@@ -25,7 +25,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from faults.tiered_reader import PARTITIONS, QUIET, RECORD_BYTES, consumer_at, read, value_of
-from support import ROOT
+from support import ROOT, effort
 from support.buckets import BUCKET, KEY, REGION, SECRET
 from support.cluster import MEMBERS, TIMEOUT_SECONDS
 
@@ -286,8 +286,8 @@ class Check:
         assert self.server.keys() == []
 
 
-@pytest.mark.case("long", store="minio", mib=2048, faults=20)
-@pytest.mark.case("long", store="garage", mib=2048, faults=20)
+@pytest.mark.case("long", store="minio", mib=2048, faults=effort(5, 20))
+@pytest.mark.case("long", store="garage", mib=2048, faults=effort(5, 20))
 def test_tiered_topic(new_cluster, start_object_store, store, mib, faults):
     flags = ["--listeners=etcd,kafka,admin", "--mq-cleanup-interval=500ms", "--mq-disk-free-min=0"]
     flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay={DELAY_SECONDS}s"]

@@ -15,7 +15,7 @@ from decimal import Decimal
 import pytest
 
 from sources.tracking import KEYS, PARTITIONS, Generator, run_transaction
-from support import HOST
+from support import HOST, effort
 
 # Two values of each type. A type that needs more is here under several names.
 TYPES = {
@@ -335,7 +335,7 @@ def compare_payloads(running):
     return field_differences(values("schemas.public.typed"), values("schemas"))
 
 
-@pytest.mark.case("long", statements=100_000)
+@pytest.mark.case("long", statements=effort(10_000, 100_000))
 def test_records_match_debezium(debezium, start_servers, statements):
     running = start_servers("wal_level = logical")
     with running.connect() as sql:

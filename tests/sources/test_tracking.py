@@ -33,6 +33,7 @@ from psycopg import errors
 from sources.migrations import NOT_TRANSACTIONAL, kinds_for
 from sources.source import CACHE_DATABASE
 from sources.tracking import CONFLICTS, KEYS, SECRET, Generator, run_transaction
+from support import effort
 
 CONNECTIONS = 3
 ROUND_STATEMENTS = 600
@@ -306,8 +307,8 @@ class Workload:
 
 
 @pytest.mark.case("gate", postgres_version="system", statements=600, features="all")
-@pytest.mark.case("long", postgres_version="system", statements=100_000, features="all")
-@pytest.mark.case("long", postgres_version="18", statements=100_000, features="all")
+@pytest.mark.case("long", postgres_version="system", statements=effort(10_000, 100_000), features="all")
+@pytest.mark.case("long", postgres_version="18", statements=effort(10_000, 100_000), features="all")
 @pytest.mark.case("long", postgres_version="system", statements=6000, features="basic")
 def test_random_statements(start_servers, statements, features):
     workload = Workload(start_servers(), is_basic=features == "basic")

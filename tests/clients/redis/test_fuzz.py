@@ -12,18 +12,18 @@ from subprocess import PIPE
 import pytest
 
 from clients.redis.servers import start_without_replica
-from support import ROOT
+from support import ROOT, effort
 from support.cluster import DevCluster
 
 CARGO_TEST = "cargo test --quiet --workspace --test keyspace --"
 
 
-@pytest.mark.case("long", minutes=10)
+@pytest.mark.case("long", minutes=effort(1, 10))
 def test_replies_match_redis(enter, minutes):
     fuzz(enter(DevCluster(["--listeners=redis"])).start_redis(), minutes)
 
 
-@pytest.mark.case("long", minutes=10)
+@pytest.mark.case("long", minutes=effort(1, 10))
 def test_replies_match_redis_without_a_replica(new_cluster, minutes):
     fuzz([start_without_replica(new_cluster)], minutes)
 

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use triune_listener::{HostPort, Listeners, ServeError};
 use triune_member::host::Host;
 
@@ -19,19 +18,18 @@ use crate::config::Settings;
 pub fn add(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Result<Client, ServeError> {
     let request_bytes_max = settings.request_bytes_max;
     let config = EtcdConfig { request_bytes_max, peer_scheme: listeners.peer_scheme(), ..EtcdConfig::default() };
-    add_with(host, listeners, settings, Vec::new(), config)
+    add_with(host, listeners, settings, config)
 }
 
-/// Like [`add`], for a member with all stores. It reports the changes of keys with a prefix in `followed` as events.
+/// Like [`add`], for a member with all stores. Its API also tells clients about the other ports.
 #[doc(hidden)]
 pub fn add_with(
     host: &mut Host,
     listeners: &Listeners,
     settings: &Settings,
-    followed: Vec<Bytes>,
     config: EtcdConfig,
 ) -> Result<Client, ServeError> {
-    api::add_store(host, listeners, settings, followed)?;
+    api::add_store(host, listeners, settings)?;
     Ok(Client::new(host, &EtcdApi::register(listeners, config), listeners.local_session()))
 }
 

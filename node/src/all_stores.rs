@@ -1,5 +1,5 @@
-//! Wires up what needs all three stores: transactions across them, read-through, SQL sources, backups, the console and
-//! the admin API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
+//! Wires up what needs all three stores: transactions across them, SQL sources, backups, the console and the admin
+//! API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tonic::{Request, Status};
 use triune_cache::service::CacheService;
 use triune_console::Console;
 use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
-use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
+use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::Listeners;
 use triune_listener::requests::{AuditKind, Caller, Name, Record, Subject};
-use triune_member::api::{Call, Header, RequestError};
+use triune_member::api::Header;
 use triune_member::clock::boot_time;
 use triune_member::host::{End, Host};
 use triune_member::recovery::restore::is_promotion;
@@ -21,7 +21,6 @@ use crate::admin::metrics::placement::PlacementMetrics;
 use crate::backup::serve::SnapshotService;
 use crate::commit::Commits;
 use crate::config::{Listener, Resolved};
-use crate::read_through::{BoundKeys, SourceChanges};
 use crate::sources;
 
 /// What the ports and the application gain from a member that has all stores.
@@ -35,13 +34,9 @@ pub(crate) struct AllStores {
 
 pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved, cache: CacheService) -> AllStores {
     host.add_store::<triune_txn::global::Cursors>(());
-    if !config.cache.bind.is_empty() {
-        host.member_client().observe(Arc::new(SourceChanges(cache.clone())));
-    }
 
     let commits = Arc::new(Commits {
         member_client: Arc::clone(host.member_client()),
-        bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
         txn_ops_max: config.kv.txn_ops_max,
         sources: sources::add_store(host, &config.sources),
         metrics: Arc::default(),
@@ -105,14 +100,6 @@ struct EtcdExtension {
 impl Extension for EtcdExtension {
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
         self.commits.run_txn(etcd, options, txn).await
-    }
-
-    fn needs_sync(&self, call: &Call) -> bool {
-        self.commits.bound_keys.are_written_by(call)
-    }
-
-    async fn sync(&self, revision: Revision) -> Result<(), RequestError> {
-        self.commits.bound_keys.sync(revision).await
     }
 
     fn snapshot(

@@ -31,9 +31,8 @@
 // | `cli`, `config` | the command line and the settings
 // | `stores`, `run` | which stores a member has; assembling and running it
 // | `client`        | the typed client of all stores
-// | `all_stores`    | wires up the next four, which need all three stores
+// | `all_stores`    | wires up the next three, which need all three stores
 // | `commit`        | one transaction across the stores
-// | `read_through`  | cache keys that mirror keys of the key-value store
 // | `sources`       | change data capture from SQL databases
 // | `backup`        | the formats of backups, serving them and restoring them
 // | `encryption`    | keys and files in the age format
@@ -56,7 +55,6 @@ mod log_level;
 mod permissions;
 #[cfg(feature = "cli")]
 mod progress;
-mod read_through;
 mod run;
 #[cfg(feature = "cli")]
 mod shell;

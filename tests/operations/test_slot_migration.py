@@ -24,7 +24,7 @@ def test_migration_under_load(cluster, client, rate, keys, rounds):
         cluster.admin("slots", "move", slots, f"--to={group}")
 
     def leaders():
-        return {it["owner"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}
+        return {it["leader"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}
 
     cluster.until("each member leads a third", lambda: leaders() == {"m0", "m1", "m2"})
     etcd = cluster.addresses("etcd")[0]

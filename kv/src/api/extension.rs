@@ -1,13 +1,12 @@
 //! The requests of the etcd port that concern more than the key-value store.
 //!
-//! A reserved key, such as `.triune/cache/0/a`, addresses the cache or the queue. The cache can also keep copies of
-//! ordinary keys. A write to such a key is acknowledged only after `sync`, so that no client then reads a stale value.
+//! A reserved key, such as `.triune/cache/0/a`, addresses the cache or the queue.
 
 use std::fmt;
 
 use bytes::Bytes;
 use tonic::{Request, Status};
-use triune_member::api::{Call, Header, RequestError};
+use triune_member::api::Header;
 
 use super::streams::Responses;
 use super::{CallOptions, EtcdApi};
@@ -22,12 +21,6 @@ use crate::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 pub trait Extension: fmt::Debug + Send + Sync {
     /// Runs a transaction whose outermost level has a reserved key: one that addresses another store.
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status>;
-
-    /// Whether the response to `call` must wait for [`Self::sync`].
-    fn needs_sync(&self, call: &Call) -> bool;
-
-    /// Waits until no copy of a key from before this revision is served any more.
-    async fn sync(&self, revision: mvcc::Revision) -> Result<(), RequestError>;
 
     /// Starts to stream a backup.
     ///

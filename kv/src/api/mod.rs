@@ -41,7 +41,6 @@ mod watches;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
-use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Request;
 use triune_listener::Listeners;
@@ -80,14 +79,7 @@ pub const PORT_HEADER: &str = "triune-port";
 pub const NAME_HEADER: &str = "triune-member-name";
 
 /// Adds the key-value store, its automatic compaction and its metrics to `host`.
-///
-/// Changes of keys with a prefix in `followed` are reported as [events](crate::store::Event::Changed).
-pub(crate) fn add_store(
-    host: &mut Host,
-    listeners: &Listeners,
-    settings: &Settings,
-    followed: Vec<Bytes>,
-) -> Result<(), Invalid> {
+pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Result<(), Invalid> {
     settings.check()?;
     if host.stores().state_tables().contains(&TABLES.revisions) {
         return Err(Invalid { path: "etcd", expected: "one key-value store for each member; clone its client" });
@@ -109,7 +101,6 @@ pub(crate) fn add_store(
         txn_ops_max: settings.txn_ops_max,
         lease_ttl_s_min: failover_s.max(Limits::default().lease_ttl_s_min),
         progress_every: settings.watch_progress_interval.into(),
-        followed,
         cache_bytes_max,
         read_ahead_bytes,
         deleted_pairs_bytes_max,
@@ -232,7 +223,8 @@ impl EtcdApi {
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
     async fn call(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let start = Instant::now();
-        self.call_member(options, call).await.map_err(|error| options.status(start, &error))
+        let call = self.member_client.call(call.by(options.principal.clone())).wait_policy(options.wait);
+        call.await.map_err(|error| options.status(start, &error.rejection))
     }
 
     /// Like [`Self::call`], for a call that knows its response type.
@@ -243,18 +235,6 @@ impl EtcdApi {
 
     fn open_watch(&self, require_leader: bool) -> Result<WatchStream, RequestError> {
         self.watches.open(&self.member_client, require_leader)
-    }
-
-    /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
-    async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), RequestError> {
-        let waits_for = self.extension().filter(|extension| extension.needs_sync(&call));
-        let call = call.by(options.principal.clone());
-        let (header, reply) =
-            self.member_client.call(call).wait_policy(options.wait).await.map_err(|error| error.rejection)?;
-        if let Some(extension) = waits_for {
-            extension.sync(header.revision).await?;
-        }
-        Ok((header, reply))
     }
 
     /// Makes a cheap call that the member serves locally, after it has processed all earlier requests in its inbox.

@@ -75,13 +75,12 @@ impl Observer for Watches {
             Some(Event::Responses { stream, .. } | Event::End { stream, .. }) => {
                 self.streams.lock().contains_key(stream)
             }
-            _ => false,
+            None => false,
         };
         match output {
             Output::Store { header, event, .. } if is_ours(event.get::<KvStore>()) => match event.take::<KvStore>()? {
                 Event::Responses { stream, responses } => self.push(stream, WatchItem::Responses { header, responses }),
                 Event::End { stream, rejection } => self.push(stream, WatchItem::End(rejection)),
-                Event::Changed { .. } | Event::AnyChanged => {}
             },
             other => return Some(other),
         }

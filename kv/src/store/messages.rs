@@ -140,8 +140,6 @@ pub struct Limits {
     pub deleted_pairs_bytes_max: u64,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
     pub cache_bytes_max: usize,
-    /// Changes of keys with these prefixes are reported as [events](super::Event::Changed). Default: none.
-    pub followed: Vec<Bytes>,
 }
 
 impl Default for Limits {
@@ -157,7 +155,6 @@ impl Default for Limits {
             read_ahead_bytes: 256 << 20,
             deleted_pairs_bytes_max: 2 << 30,
             cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
-            followed: Vec::new(),
         }
     }
 }

@@ -9,7 +9,6 @@
 
 pub(crate) mod compactor;
 mod error;
-mod followed;
 mod lease;
 pub mod limits;
 mod messages;
@@ -23,7 +22,6 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, Status};
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::limits::LimitValues;
@@ -98,11 +96,6 @@ pub struct KvStore {
     peak_since: Nanos,
     /// The shortest election timeout, which a new leader adds to every lease.
     election_min: Nanos,
-    /// The prefixes of the keys whose changes are reported as events, so that the cache can invalidate its copies of
-    /// them.
-    followed: Vec<Bytes>,
-    /// The last revision whose changes of followed keys were reported.
-    reported_revision: mvcc::Revision,
 }
 
 /// The state that the member has loaded from the rows of a [`KvStore`].
@@ -140,8 +133,6 @@ impl Engine for KvStore {
         store.set_cache_bytes_max(limits.cache_bytes_max);
         Self {
             watches: Watches::new(&store, limits, setup),
-            followed: limits.followed.clone(),
-            reported_revision: store.revision(),
             store,
             reads: Reads::new(limits.clone()),
             lease_clock: mvcc::LeaseClock::new(),
@@ -159,13 +150,12 @@ impl Engine for KvStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, Stored(store): Stored) {
+    fn install(&mut self, _: &mut Context<Self>, Stored(store): Stored) {
         self.store = store;
         self.store.set_cache_bytes_max(self.cache_bytes_max);
         self.flush_in_flight = None;
         self.watches.hub.resync(&self.store);
         self.reads.on_installed();
-        self.report_installed(cx);
     }
 
     fn unload(&mut self) {
@@ -210,7 +200,6 @@ impl Engine for KvStore {
             Op::Put(op) => {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
                 self.watches.hub.notify(store, &events)?;
-                self.report_followed_changes(cx);
                 return Ok(Step::Done(KvReply::Put(result)));
             }
             Op::LeaseGrant(op) => {
@@ -224,7 +213,7 @@ impl Engine for KvStore {
             }
             Op::Compact(op) => return self.compact(cx, origin, op),
         };
-        self.write_slice(cx, sliced, origin.ticket.map_or(Receiver::Remote, Receiver::Client))
+        self.write_slice(sliced, origin.ticket.map_or(Receiver::Remote, Receiver::Client))
     }
 
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -241,14 +230,14 @@ impl Engine for KvStore {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
         let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
-        self.write_slice(cx, SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
+        self.write_slice(SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
     }
 
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
         let (write, receiver) = self.paused.take().expect("only a paused write is resumed");
-        self.write_slice(cx, write, receiver)
+        self.write_slice(write, receiver)
     }
 
     fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
@@ -271,7 +260,7 @@ impl Engine for KvStore {
             // Large entries have blocked all requests, renewals too. Leases must not expire because of that.
             Notice::Stalled(time) => self.lease_clock.extend_all(time),
             Notice::Stopping => self.watches.stop(cx),
-            Notice::Rewound(Rewound { jump: Some(jump), .. }) => self.jump(cx, jump),
+            Notice::Rewound(Rewound { jump: Some(jump), .. }) => self.jump(jump),
             _ => {}
         }
     }
@@ -363,21 +352,19 @@ impl KvStore {
 
     /// Skips past all revisions that clients can have seen before a rewind. The compaction cancels their watches with
     /// an error, so that they read their keys again.
-    fn jump(&mut self, cx: &mut Context<Self>, jump: Jump) {
+    fn jump(&mut self, jump: Jump) {
         self.store.jump_to(jump.ahead_of_revision(self.store.revision()));
         self.watches.hub.resync(&self.store);
-        self.report_installed(cx);
     }
 
     /// Runs one slice of `write`, and keeps the write for the next turn if it is not done.
-    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite, receiver: Receiver) -> Outcome<KvReply> {
+    fn write_slice(&mut self, write: SlicedWrite, receiver: Receiver) -> Outcome<KvReply> {
         let write =
             write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)?;
         let SlicedWrite::Responding(mut answer) = write else {
             self.paused = Some((write, receiver));
             return Ok(Step::Paused);
         };
-        self.report_followed_changes(cx);
 
         // A response that is dropped needs no pairs.
         if matches!(receiver, Receiver::Remote) || answer.step(&self.store, &mut self.write_budget)? {

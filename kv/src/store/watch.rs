@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use triune_member::api::RequestError;
 use triune_member::store::{Context, Setup};
 use triune_storage::StoreError;
@@ -57,10 +56,6 @@ pub enum Event {
     Responses { stream: StreamId, responses: mvcc::Outgoing },
     /// The stream has ended with this error.
     End { stream: StreamId, rejection: RequestError },
-    /// This revision has set or deleted these keys of [`Limits::followed`].
-    Changed { revision: mvcc::Revision, changes: Vec<(Bytes, Option<Bytes>)> },
-    /// Any followed key may have changed.
-    AnyChanged,
 }
 
 /// The watch streams of this member: the hub that routes events, and the credit of each stream.

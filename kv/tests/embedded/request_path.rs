@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::task::JoinSet;
 use tonic::{Request, Status};
-use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
+use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, status};
 use triune_kv::codec::Raw;
 use triune_kv::config::Settings;
 use triune_kv::listener::Listeners;
 use triune_kv::listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery, TraceSettings, Traces};
-use triune_kv::member::api::{Call, Consistency, Header, RequestError};
+use triune_kv::member::api::{Consistency, Header, RequestError};
 use triune_kv::member::host::{self, LocalCluster};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb as pb;
@@ -197,22 +198,17 @@ async fn a_call_joins_the_trace_of_its_client() {
     cluster.stop().await;
 }
 
-/// Another store, which never drops its copies of keys.
-#[derive(Debug)]
-struct StalledCopies;
+/// Another store, whose commits time out.
+#[derive(Debug, Default)]
+struct StalledStore {
+    commits: AtomicU32,
+}
 
 #[tonic::async_trait]
-impl Extension for StalledCopies {
+impl Extension for StalledStore {
     async fn commit(&self, _: &EtcdApi, _: &CallOptions, _: TxnOp) -> Result<(Header, TxnResult), Status> {
-        unreachable!("the test has no reserved key")
-    }
-
-    fn needs_sync(&self, call: &Call) -> bool {
-        matches!(call, Call::Write { .. })
-    }
-
-    async fn sync(&self, _: i64) -> Result<(), RequestError> {
-        Err(RequestError::TimedOut)
+        self.commits.fetch_add(1, Ordering::Relaxed);
+        Err(status(RequestError::TimedOut))
     }
 
     fn snapshot(
@@ -225,19 +221,20 @@ impl Extension for StalledCopies {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_the_extension_and_is_not_repeated_after_an_unknown_outcome() {
+async fn a_write_reaches_the_extension_and_is_not_repeated_after_an_unknown_outcome() {
     let cluster = LocalCluster::start_with(
         1,
         |_| {},
         async |host| {
             let client = add(host, &Settings::default())?;
-            client.api().set_extension(host, Arc::new(StalledCopies));
-            Ok(client)
+            let store = Arc::new(StalledStore::default());
+            client.api().set_extension(host, store.clone());
+            Ok((client, store))
         },
     );
     let cluster = cluster.await.unwrap();
-    let keys = cluster.client(0).kv::<()>("");
-    assert_eq!(kind(keys.put("a", &()).await), ErrorKind::OutcomeUnknown);
-    assert_eq!(keys.get("a").await.unwrap().unwrap().revision, 2);
+    let (client, store) = cluster.client(0);
+    assert_eq!(kind(client.kv::<()>(".triune/cache/0/").put("a", &()).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(store.commits.load(Ordering::Relaxed), 1);
     cluster.stop().await;
 }

@@ -9,8 +9,6 @@ use triune_node::{Cache, Client, Config, Kv, Node, Topic};
 
 use crate::measure::{Order, free_addr};
 
-pub const MEMORY_DATABASE: u8 = 8;
-
 pub struct Cluster {
     members: Vec<Member>,
     _dir: TempDir,
@@ -52,7 +50,7 @@ impl Member {
         let redis = free_addr()?;
         let kafka = free_addr()?;
         let config = config.etcd_addr(etcd).redis_addr(redis).kafka_addr(kafka);
-        let node = Node::builder(config.set("cache.memory_databases", MEMORY_DATABASE)).start().await?;
+        let node = Node::builder(config).start().await?;
         Ok(Self { node, etcd, redis, kafka })
     }
 }

@@ -1,4 +1,4 @@
-//! The cache and the lock against hiqlite's, once with a sync before each acknowledgement and once without.
+//! The cache and the lock against hiqlite's, which runs once with a sync before each acknowledgement and once without.
 
 use std::path::Path;
 
@@ -8,17 +8,17 @@ use hiqlite::{CacheVariants, Client, LogSync, Node, NodeConfig};
 use tempfile::TempDir;
 
 use crate::measure::{self, Order, free_addr, operation};
-use crate::triune::{self, Cluster, MEMORY_DATABASE};
+use crate::triune::{self, Cluster};
 
 pub async fn compare() -> Result<()> {
     let cluster = Cluster::start().await?;
     let db = cluster.leader().await?.node.client();
-    for (database, sync) in [(0, LogSync::Immediate), (MEMORY_DATABASE, NodeConfig::default().wal_sync)] {
+    for sync in [LogSync::Immediate, NodeConfig::default().wal_sync] {
         let dir = TempDir::new()?;
         let members = start(dir.path(), &sync).await?;
         let peer = leader(&members).await?;
-        let cache = db.cache("order:").database(database);
-        measure::print_header(&format!("hiqlite with {sync:?}. Triune uses database {database}"));
+        let cache = db.cache("order:");
+        measure::print_header(&format!("hiqlite with {sync:?}"));
         measure::compare("cache set", operation(&cache, triune::cache_set), operation(peer, set)).await?;
         measure::compare("cache get", operation(&cache, triune::cache_get), operation(peer, get)).await?;
         measure::compare("lock", operation(&db, triune::lock), operation(peer, lock)).await?;

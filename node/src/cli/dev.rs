@@ -108,7 +108,9 @@ pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
         Some(throwaway) if !command.is_empty() => run::dev::run_command(&dev, fill, &command, throwaway),
         _ if json => run::dev::run(&dev, fill, Greeting::Json),
         _ => {
-            print_notes(&dev);
+            if cfg!(debug_assertions) {
+                eprintln!("This is a debug build. For benchmarks, use `cargo run --release -- dev`.");
+            }
             run::dev::run(&dev, fill, Greeting::Examples)
         }
     })
@@ -136,20 +138,6 @@ fn check_ports(dev: &Dev, layers: &Layers, tls: bool) -> bool {
     let advice = command.map(|command| format!(", or run:\n\n  {command}\n"));
     eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
     false
-}
-
-fn print_notes(dev: &Dev) {
-    if let Some(first) = dev.members.first()
-        && let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory))
-    {
-        eprintln!(
-            "Cache databases {classes} are kept only in the leader's memory (--cache-memory-databases). \
-                 All others are durable."
-        );
-    }
-    if cfg!(debug_assertions) {
-        eprintln!("This is a debug build. For benchmarks, use `cargo run --release -- dev`.");
-    }
 }
 
 fn print_settings(resolved: &Resolved) {

@@ -104,16 +104,13 @@ fn warn_of_tiered(check: Result<&TieredCheck, &anyhow::Error>) {
 const EXACT: Rewind = Rewind { is_exact: true, is_promotion: false };
 
 /// The settings that a copy has, whatever the configuration says.
-const OVERRIDES: [(&str, &str); 8] = [
+const OVERRIDES: [(&str, &str); 6] = [
     // A copy must not appear as the successor of its original.
     ("archive.url", ""),
     ("archive.lag_max", "0"),
     ("archive.recipients", ""),
     // A source would write to its database, and take transactions from the original cluster.
     ("source.urls", ""),
-    // Writes to a memory database bypass the log, and so the member's read-only check. A backup has none of their keys.
-    ("cache.memory_databases", "none"),
-    ("cache.bind", ""),
     // These would only be rejected repeatedly.
     ("mq.auto_create_topics", "false"),
     ("etcd.auto_compaction_retention", "0"),

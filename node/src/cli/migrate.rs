@@ -49,8 +49,8 @@ pub(super) struct ImportOptions {
     /// Replicate from this server. To switch over, stop its clients and then press Ctrl-C or send SIGTERM
     #[arg(long, value_name = "HOST:PORT")]
     follow: Option<String>,
-    /// Import only this source database, into the given Triune database, which may be a memory database. Can be
-    /// repeated [default: all, keeping their numbers]
+    /// Import only this source database, into the given Triune database. Can be repeated [default: all, keeping their
+    /// numbers]
     #[arg(long, value_name = "FROM=TO", value_parser = parse_databases)]
     database: Vec<(u64, u8)>,
     /// Flush each target database before importing into it

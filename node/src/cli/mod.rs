@@ -187,7 +187,7 @@ enum Action {
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
     ConsumerGroup(queue::consumer_group::Options),
-    /// Take an online backup of all durable data to a file, a pipe or a bucket
+    /// Take an online backup of all data to a file, a pipe or a bucket
     Backup(backup::save::Options),
     /// Restore a data directory from a backup, an etcd snapshot or an archive
     Restore(backup::restore::Options),

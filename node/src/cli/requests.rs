@@ -158,7 +158,7 @@ fn with_database(name: &str, database: Option<u8>) -> String {
 
 const STAGES: &str = "\
 Requests that reached their member's --slow-request-threshold. Latency breakdown, in ms:
-  WAIT       waiting for a leader, authentication, a locked key, the owner of a memory database, or CPU
+  WAIT       waiting for a leader, authentication, a locked key, or CPU
   REPLICATE  the network and the other members' disks
   SYNC       this member's disk
   APPLY      applying earlier entries and this request

@@ -23,7 +23,7 @@ use crate::admin::api::types::{
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
-    /// Show each slot range with its group and owner, and pending migrations
+    /// Show each slot range with its group and leader, and pending migrations
     List {
         #[command(flatten)]
         format: Format,
@@ -44,7 +44,7 @@ pub(super) enum Action {
     /// Distribute the slots evenly over the data groups, so that each key is on three members. Adds data groups if there
     /// are none. Keys that are used together then need the same {tag}; see --dry-run
     Spread(Options),
-    /// Move all slots to group 0, so that every member stores every durable key
+    /// Move all slots to group 0, so that every member stores every key
     Gather(Options),
 }
 
@@ -203,10 +203,10 @@ fn describe_cross_slot(seen: &CrossSlotRequests) -> String {
 }
 
 fn describe(slots: &Slots) -> String {
-    let mut listing = Listing::new(["SLOTS", "COUNT", "GROUP", "OWNER"]);
+    let mut listing = Listing::new(["SLOTS", "COUNT", "GROUP", "LEADER"]);
     for range in &slots.ranges {
-        let owner = range.owner.as_deref().unwrap_or("no leader");
-        listing.push([range.slots.as_str().into(), range.count.into(), range.group.into(), owner.into()]);
+        let leader = range.leader.as_deref().unwrap_or("no leader");
+        listing.push([range.slots.as_str().into(), range.count.into(), range.group.into(), leader.into()]);
     }
     let mut text = listing.to_table().to_string();
     for pending in &slots.moves {
@@ -233,10 +233,9 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
     }
 }
 
-const CROSS_SLOT_RULES: [&str; 3] = [
+const CROSS_SLOT_RULES: [&str; 2] = [
     "A script, or a command outside MULTI, will fail with CROSSSLOT unless its keys share a {tag}, on both Redis ports.",
     "SWAPDB and SORT with patterns will fail. KEYS, SCAN, DBSIZE and FLUSHDB will not be atomic, and fail in MULTI.",
-    "In memory databases, a MULTI without a shared {tag} will allow only GET, SET and deletions.",
 ];
 /// Groups that were just added have no leader for this long, which needs no explanation.
 const FIRST_ELECTION_TIME: Duration = Duration::from_secs(3);

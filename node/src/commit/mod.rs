@@ -7,7 +7,7 @@
 //! the embedded client's Txn ────────────────────────┘
 //! ```
 //! A reserved key, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`] makes
-//! the transaction atomic; this module only translates, and waits until the result is visible everywhere.
+//! the transaction atomic; this module only translates.
 
 mod etcd;
 mod keys;
@@ -38,13 +38,11 @@ use triune_txn::source::Sources;
 pub(crate) use self::metrics::CommitMetrics;
 use self::metrics::{Attempt, Outcome};
 use self::stale_cursor::Position;
-use crate::read_through::BoundKeys;
 
 /// Commits the transactions of all clients and sources.
 #[derive(Debug)]
 pub(crate) struct Commits {
     pub(crate) member_client: Arc<MemberClient>,
-    pub(crate) bound_keys: BoundKeys,
     /// The maximum number of compares, and of operations per branch, in a transaction of an etcd or embedded client.
     pub(crate) txn_ops_max: usize,
     /// The SQL sources, for the command `SOURCE.WAIT`.
@@ -120,7 +118,7 @@ impl Commits {
         };
         let command_args: usize = exec.commands.iter().map(|(_, args)| args.len()).sum();
         if command_args + exec.watches.len() > ARGS_MAX {
-            let error = format!("LIMIT a transaction across stores, classes or groups may have {ARGS_MAX} arguments");
+            let error = format!("LIMIT a transaction across stores or groups may have {ARGS_MAX} arguments");
             return Err(CommitError::Rejected(error));
         }
         // A client without a login is anonymous. `None` would give it all permissions.
@@ -167,8 +165,6 @@ impl Commits {
         options: Options,
         mut attempt: Attempt<'_>,
     ) -> Result<(Committed, Vec<Published>), Error> {
-        // The commit must not be acknowledged while the cache can still return the old value of a bound key.
-        let needs_sync = self.bound_keys.are_written_in(&transaction)?;
         attempt.outcome = Outcome::Unknown;
         let result = transaction.commit_with(&self.member_client, options).await;
         attempt.outcome = match &result {
@@ -179,10 +175,6 @@ impl Commits {
         };
         let mut committed = result?;
         let records = committed.take::<triune_mq::Txn>().unwrap_or_default().records;
-        // The transaction is committed, so a failure must not look like a rejection.
-        if needs_sync {
-            self.bound_keys.sync(committed.header.revision).await.map_err(Error::Unknown)?;
-        }
         Ok((committed, records))
     }
 }

@@ -190,10 +190,10 @@ mod tests {
     }
 
     #[test]
-    fn bindings_are_a_table() {
-        let file = Temporary::new("bind", "[cache.bind]\n'8/a:' = '/a/'\n'8/b:' = '/b/'\n");
+    fn the_urls_of_sources_are_a_table() {
+        let file = Temporary::new("urls", "[source.urls]\na = 'postgres://db/a'\nb = 'postgres://db/b'\n");
         let layers = Layers::read(Some(file.0.clone()), environment(&[]), []).expect("read");
-        assert_eq!(layers.find("cache.bind").expect("set").text, "8/a:=/a/,8/b:=/b/");
+        assert_eq!(layers.find("source.urls").expect("set").text, "a=postgres://db/a,b=postgres://db/b");
     }
 
     #[test]

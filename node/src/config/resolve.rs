@@ -300,7 +300,6 @@ impl Dev {
                 ("node.name", name),
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
-                ("cache.memory_databases", "8-15".to_owned()),
                 ("archive.retention", "1h".to_owned()),
                 ("archive.allow_standby", "true".to_owned()),
                 // The usual default reserves gigabytes, and the disk of a CI runner is often fuller than that.

@@ -83,12 +83,11 @@ fn a_budget_that_cannot_hold_is_warned_of() {
         assert!(warnings.iter().zip(expected).all(|(warning, words)| warning.contains(words)), "{warnings:?}");
     };
     let budget = ("node.memory_budget", "1GiB");
-    let both_classes = ("cache.memory_databases", "8");
-    check(&[budget, both_classes], 1_024, &[]);
+    check(&[budget], 1_024, &[]);
     check(&[budget], 512, &["lower --memory-budget"]);
     check(&[("node.memory_budget", "256MiB")], 64, &["give it more memory"]);
     check(&[budget, ("cache.maxmemory", "50%")], 1_024, &[]);
-    check(&[budget, ("cache.maxmemory", "50%"), both_classes], 1_024, &["allow 1152 MiB"]);
+    check(&[budget, ("cache.maxmemory", "100%")], 1_024, &["allow 1152 MiB"]);
     check(&[budget, ("etcd.quota", "1GiB")], 1_024, &["allow 1280 MiB"]);
 }
 
@@ -131,9 +130,6 @@ fn invalid_settings_are_rejected_with_advice() {
     rejected(&[("node.port_offset", "60000")], "66379", "--port-offset");
     rejected(&[("cache.maxmemory", "101%")], "cache.maxmemory", "1% to 100%");
     rejected(&[("cache.maxmemory_policy", "lru")], "maxmemory_policy", "allkeys-lru");
-    let evicts = ("cache.maxmemory_policy", "allkeys-lru");
-    rejected(&[evicts, ("cache.memory_databases", "none")], "maxmemory_policy", "--cache-durable-policy");
-    start(&[evicts]).expect("the cluster may have memory databases already");
     rejected(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
     rejected(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
     rejected(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");

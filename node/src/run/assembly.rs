@@ -19,6 +19,7 @@ use triune_transport::tcp::TcpNetwork;
 
 use super::open_files::OpenFiles;
 use super::settings;
+use crate::admin;
 use crate::admin::api::AdminApi;
 use crate::admin::metrics::ProcessMetrics;
 use crate::all_stores::{self, AllStores};
@@ -26,7 +27,6 @@ use crate::client::Client;
 use crate::config::{Listener, PeerTransport, Resolved};
 use crate::stores::Stores;
 use crate::traces::TraceExporter;
-use crate::{admin, read_through};
 
 /// All that a member is assembled from.
 #[derive(Clone)]
@@ -149,9 +149,6 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
 }
 
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {
-    // With `cache.bind`, the cache keeps copies of keys with these prefixes. The key-value store reports their changes,
-    // so that the cache can drop stale copies.
-    let followed = config.cache.bind.source_prefixes();
     let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
     // Commands learn `ports` and `shared_settings` through the etcd port: the first to find the other ports, the second
     // to print the start command of a new member.
@@ -161,7 +158,7 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
         shared_settings: config.shared_settings().into(),
         peer_scheme: listeners.peer_scheme(),
     };
-    Ok(triune_kv::add_with(host, listeners, &config.kv, followed, api)?)
+    Ok(triune_kv::add_with(host, listeners, &config.kv, api)?)
 }
 
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_mq::Client> {
@@ -176,8 +173,7 @@ async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) ->
 }
 
 async fn add_cache(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_cache::Client> {
-    let source = Some(Arc::new(read_through::KvSource) as _);
-    let cache = triune_cache::add_with_source(host, listeners, &config.cache, source)?;
+    let cache = triune_cache::add(host, listeners, &config.cache)?;
     let port = |(listener, mode)| {
         config.port(listener).map(|port| triune_cache::Port {
             mode,

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use triune_cache::Command;
 use triune_cache::acl::Rules;
-use triune_cache::service::{Exec, local_classes};
+use triune_cache::service::Exec;
 use triune_cache::store::rules_of;
 use triune_cache::txn::Scripts;
-use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
 use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
 use triune_member::api::{Call as MemberCall, RequestError};
@@ -87,47 +87,33 @@ impl Sink for StoreSink {
     /// Returns deletions of the cache keys that a rejected or waiting transaction would leave stale.
     ///
     /// Keys that the user may not delete are left out, because one of them would make all deletions fail.
-    async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
-        let classes = local_classes(&self.commits.member_client).await.map_err(|error| error.to_string())?;
+    fn invalidations(&self, source: &str, calls: &[Call]) -> Vec<Call> {
         let accounts = self.logins.accounts();
         let rules = rules_of_source(&accounts, source);
         let mut deletions = Vec::new();
-        // Two kinds of call count. The first is the deletions with which the SQL function `triune.track` invalidates
-        // the keys of a changed row. The second is any command on a database that is kept only in memory.
-        for call in calls.iter().filter(|call| call.invalidates || classes.of(call.db) == Class::Memory) {
+        for call in calls.iter().filter(|call| call.invalidates) {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };
-            // Only an invalidation declares its key to be a copy, whose next values may expire early.
-            let name = if call.invalidates { "INVALIDATE" } else { "DEL" };
-            for key in command.keys(&args).filter(|_| command.is_data()) {
-                // A bound key mirrors the key-value store, and cannot be stale.
-                if self.commits.bound_keys.bindings.binds(call.db, key) {
-                    continue;
-                }
-                if rules.is_none_or(|rules| rules.allows(&[name.as_bytes(), key])) {
-                    let args = vec![name.into(), Bytes::copy_from_slice(key)];
+            for key in command.keys(&args) {
+                if rules.is_none_or(|rules| rules.allows(&[b"INVALIDATE", key])) {
+                    let args = vec!["INVALIDATE".into(), Bytes::copy_from_slice(key)];
                     deletions.push(Call { db: call.db, args, invalidates: true, number: call.number });
                 } else {
                     tracing::warn!(source, "a transaction leaves a stale cache key: the user may not delete it");
                 }
             }
         }
-        Ok(deletions)
+        deletions
     }
 
-    /// Waits until every client can see the committed batches: their records, and their bound keys.
+    /// Waits until every client can see the records of the committed batches.
     ///
     /// Cache keys of other groups need no wait: they are locked until their group has applied the decision.
     async fn flush(&self) -> Result<(), String> {
-        let Commits { member_client, bound_keys, .. } = &*self.commits;
-        let flush = async {
-            // The queue completes this read once the other groups have applied all records that group 0 has sent them.
-            let read = member_client.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries));
-            let (header, _) =
-                timeout(FLUSH_TIMEOUT, read).await.or(Err(RequestError::TimedOut))?.map_err(|it| it.rejection)?;
-            if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }
-        };
-        flush.await.map_err(|rejection| format!("the last batch has not reached all groups: {rejection}"))
+        // The queue completes this read once the other groups have applied all records that group 0 has sent them.
+        let read = self.commits.member_client.execute(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries));
+        let result = timeout(FLUSH_TIMEOUT, read).await.unwrap_or(Err(RequestError::TimedOut));
+        result.map(drop).map_err(|rejection| format!("the last batch has not reached all groups: {rejection}"))
     }
 }
 

@@ -33,10 +33,7 @@ pub trait Sink: Send + Sync {
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome;
 
     /// Returns the deletions that must happen although `calls` are rejected or late, so that no cache stays stale.
-    ///
-    /// # Errors
-    /// Why that cannot be decided now.
-    async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String>;
+    fn invalidations(&self, source: &str, calls: &[Call]) -> Vec<Call>;
 
     /// Returns when the effects of all commits so far are readable, whichever member made them.
     ///
@@ -198,14 +195,12 @@ impl<'a> Task<'a> {
     /// Applies the next pending invalidations, without a guard. Returns whether there are more.
     async fn invalidate(&mut self) -> Result<bool, String> {
         let waiting = self.outbox.invalidations(self.bookmark.as_deref()).await.map_err(|it| it.to_string())?;
-        if !waiting.calls.is_empty() {
-            let calls = self.sink.invalidations(self.name, waiting.calls).await?;
-            for calls in calls.chunks(INVALIDATIONS_MAX) {
-                match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
-                    Outcome::Applied { .. } => {}
-                    Outcome::Rejected(reason) | Outcome::Failed(reason) => return Err(reason),
-                    Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
-                }
+        let calls = self.sink.invalidations(self.name, &waiting.calls);
+        for calls in calls.chunks(INVALIDATIONS_MAX) {
+            match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
+                Outcome::Applied { .. } => {}
+                Outcome::Rejected(reason) | Outcome::Failed(reason) => return Err(reason),
+                Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
             }
         }
         self.bookmark = waiting.bookmark;
@@ -268,10 +263,8 @@ impl ReaderIo for Task<'_> {
     }
 
     async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
-        match self.sink.invalidations(self.name, calls).await {
-            Ok(invalidations) => self.commit(op, invalidations).await,
-            Err(reason) => Outcome::Failed(reason),
-        }
+        let invalidations = self.sink.invalidations(self.name, &calls);
+        self.commit(op, invalidations).await
     }
 
     async fn inspect(&mut self, calls: Vec<Call>) -> Outcome {

@@ -63,7 +63,7 @@ fn summary(info: &str, cluster: &Cluster) -> Markup {
         Some((database.to_string(), keys.parse::<u64>().ok()?))
     };
     let databases = Vec::from_iter((0..DATABASES).filter_map(keys_of));
-    // `INFO` has only this member's reads of durable databases.
+    // `INFO` has only this member's reads.
     let hits = cluster.cache_hits;
     let reads = hits + cluster.cache_misses;
     let hit_rate = if reads == 0 { "no reads".into() } else { format!("{:.1} %", 100.0 * hits as f64 / reads as f64) };

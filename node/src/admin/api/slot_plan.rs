@@ -1,7 +1,7 @@
 //! Predicts what a change of the slot map does to each member, and whether the keys fit. It is a pure function.
 //!
-//! Keys are not indexed by slot, so it assumes that a group's keys are spread evenly over its slots. The durable keys
-//! are on every member that stores the group, and those of the memory class only on its leader.
+//! Keys are not indexed by slot, so it assumes that a group's keys are spread evenly over its slots. They are on every
+//! member that stores the group.
 //!
 //! The ranges move one at a time, and the source keeps a range until the target has all of it. So a member can need more
 //! memory on the way than at either end.
@@ -29,28 +29,19 @@ pub(super) struct Migration<'a> {
 /// One member's keys during a migration.
 struct Holder<'a> {
     member: &'a MemberLoad,
-    before: Keys,
-    after: Keys,
-    /// The most that both classes take together on the way.
+    before: KeyspaceSize,
+    after: KeyspaceSize,
+    /// The most that they take on the way.
     peak_bytes: u64,
-    peak_durable_bytes: u64,
-}
-
-/// Some keys of both classes.
-#[derive(Clone, Copy, Default)]
-struct Keys {
-    durable: KeyspaceSize,
-    memory_class: KeyspaceSize,
 }
 
 impl<'a> Migration<'a> {
     pub(super) fn new(groups: &'a Groups, polled: &'a [Member], map: &'a SlotMap, goal: &'a SlotMap) -> Self {
         let started = groups.members.iter().filter(|member| member.is_started);
         let mut migration = Self { groups, polled, map, goal, members: started.map(Holder::new).collect() };
-        let slots = slots_by_group(map);
         let mut left = BTreeMap::new();
-        for (&group, &count) in &slots {
-            let keys = migration.keys_of(group, &slots);
+        for (group, count) in slots_by_group(map) {
+            let keys = migration.keys_of(group);
             migration.change(group, keys, u64::saturating_add);
             left.insert(group, (count, keys));
         }
@@ -63,8 +54,8 @@ impl<'a> Migration<'a> {
             let Some((slots_left, keys_left)) = left.get_mut(&source) else { continue };
             let count = span.slots().len() as u64;
             // Each move takes its part of what is left, so rounding leaves no keys in a group without slots.
-            let moved = keys_left.part(count, *slots_left);
-            *keys_left = keys_left.combine(moved, u64::saturating_sub);
+            let moved = part(*keys_left, count, *slots_left);
+            *keys_left = combine(*keys_left, moved, u64::saturating_sub);
             *slots_left -= count;
             migration.change(span.group().0, moved, u64::saturating_add);
             migration.change(source, moved, u64::saturating_sub);
@@ -83,10 +74,10 @@ impl<'a> Migration<'a> {
     pub(super) fn plan(&self) -> SlotPlan {
         let describe = |holder: &Holder<'_>| MemberKeys {
             name: holder.member.name.clone(),
-            keys_before: holder.before.count(),
-            keys_after: holder.after.count(),
-            memory_bytes_before: holder.before.bytes(),
-            memory_bytes_after: holder.after.bytes(),
+            keys_before: holder.before.keys,
+            keys_after: holder.after.keys,
+            memory_bytes_before: holder.before.bytes,
+            memory_bytes_after: holder.after.bytes,
         };
         SlotPlan {
             slots: self.map.moves_to(self.goal).map(|span| span.slots().len() as u64).sum(),
@@ -98,48 +89,33 @@ impl<'a> Migration<'a> {
         }
     }
 
-    /// The keys of a group. `slots` has the number of slots of each group.
-    fn keys_of(&self, id: u32, slots: &BTreeMap<u32, u64>) -> Keys {
-        let replicas = self.polled.iter().filter_map(|member| member.cache.as_ref()?.replicas.get(&id));
+    fn keys_of(&self, group: u32) -> KeyspaceSize {
+        let replicas = self.polled.iter().filter_map(|member| member.cache.as_ref()?.replicas.get(&group));
         // A replica that is new or behind has fewer keys.
-        let durable = replicas.copied().max_by_key(|size| size.bytes).unwrap_or_default();
-
-        // A member reports the memory class of all groups that it leads together.
-        let leader_of = |id| self.group(id).and_then(|group| group.leader.as_deref());
-        let survey = leader_of(id).and_then(|name| self.poll_of(name)?.cache.as_ref());
-        let led = slots.iter().filter(|(other, _)| leader_of(**other) == leader_of(id)).map(|(_, count)| count).sum();
-        let own = slots.get(&id).copied().unwrap_or(0);
-        Keys { durable, memory_class: survey.map(|survey| part(survey.memory_class, own, led)).unwrap_or_default() }
+        replicas.copied().max_by_key(|size| size.bytes).unwrap_or_default()
     }
 
     /// Adds `keys` to the members of a group, or subtracts them.
-    fn change(&mut self, id: u32, keys: Keys, operation: fn(u64, u64) -> u64) {
+    fn change(&mut self, id: u32, keys: KeyspaceSize, operation: fn(u64, u64) -> u64) {
         let Some(group) = self.group(id) else { return };
-        // A group that was just added has yet to elect its preferred leader.
-        let leader = group.leader.as_ref().or(voters_of(group).first());
         for holder in self.members.iter_mut().filter(|holder| stores(holder.member, group)) {
-            let leads = Some(&holder.member.name) == leader;
-            let own = if leads { keys } else { Keys { memory_class: KeyspaceSize::default(), ..keys } };
-            holder.after = holder.after.combine(own, operation);
-            holder.peak_bytes = holder.peak_bytes.max(holder.after.bytes());
-            holder.peak_durable_bytes = holder.peak_durable_bytes.max(holder.after.durable.bytes);
+            holder.after = combine(holder.after, keys, operation);
+            holder.peak_bytes = holder.peak_bytes.max(holder.after.bytes);
         }
     }
 
     fn shortage_of(&self, holder: &Holder<'_>) -> Option<String> {
-        let Holder { member, before, after, peak_bytes, peak_durable_bytes } = holder;
+        let Holder { member, before, after, peak_bytes } = holder;
         let polled = self.poll_of(&member.name);
 
         let maxmemory = polled.and_then(|polled| Some(polled.cache.as_ref()?.maxmemory)).unwrap_or(0);
-        for (before, after) in [(before.durable, after.durable), (before.memory_class, after.memory_class)] {
-            // A member that is above its limit may still give keys away.
-            if maxmemory > 0 && after.bytes > maxmemory.max(before.bytes) {
-                let [needed, limit] = [after.bytes, maxmemory].map(size);
-                return Some(format!("they need {needed}, but its maxmemory is {limit}; raise that, or delete keys"));
-            }
+        // A member that is above its limit may still give keys away.
+        if maxmemory > 0 && after.bytes > maxmemory.max(before.bytes) {
+            let [needed, limit] = [after.bytes, maxmemory].map(size);
+            return Some(format!("they need {needed}, but its maxmemory is {limit}; raise that, or delete keys"));
         }
 
-        let memory_bytes = peak_bytes - before.bytes();
+        let memory_bytes = peak_bytes - before.bytes;
         if let Some(spare) = member.spare_memory_bytes.filter(|spare| memory_bytes > *spare) {
             let [needed, spare] = [memory_bytes, spare].map(size);
             return Some(format!(
@@ -148,7 +124,7 @@ impl<'a> Migration<'a> {
         }
 
         // A key that arrives is written to the log and to the state file.
-        let disk_bytes = 2 * (peak_durable_bytes - before.durable.bytes);
+        let disk_bytes = 2 * memory_bytes;
         // A file system that does not report its size has 0 here.
         let free = polled?.disk_free_bytes.filter(|free| (1..disk_bytes).contains(free))?;
         Some(format!("they need {} of disk space, but it has {} free; free some space", size(disk_bytes), size(free)))
@@ -190,32 +166,7 @@ impl<'a> Migration<'a> {
 
 impl<'a> Holder<'a> {
     fn new(member: &'a MemberLoad) -> Self {
-        Self { member, before: Keys::default(), after: Keys::default(), peak_bytes: 0, peak_durable_bytes: 0 }
-    }
-}
-
-impl Keys {
-    const fn count(self) -> u64 {
-        self.durable.keys.saturating_add(self.memory_class.keys)
-    }
-
-    const fn bytes(self) -> u64 {
-        self.durable.bytes.saturating_add(self.memory_class.bytes)
-    }
-
-    fn part(self, slots: u64, of_slots: u64) -> Self {
-        Self { durable: part(self.durable, slots, of_slots), memory_class: part(self.memory_class, slots, of_slots) }
-    }
-
-    fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
-        let combine = |own: KeyspaceSize, other: KeyspaceSize| KeyspaceSize {
-            keys: operation(own.keys, other.keys),
-            bytes: operation(own.bytes, other.bytes),
-        };
-        Self {
-            durable: combine(self.durable, other.durable),
-            memory_class: combine(self.memory_class, other.memory_class),
-        }
+        Self { member, before: KeyspaceSize::default(), after: KeyspaceSize::default(), peak_bytes: 0 }
     }
 }
 
@@ -252,6 +203,10 @@ fn part(all: KeyspaceSize, slots: u64, of_slots: u64) -> KeyspaceSize {
     KeyspaceSize { keys: scale(all.keys), bytes: scale(all.bytes) }
 }
 
+fn combine(own: KeyspaceSize, other: KeyspaceSize, operation: fn(u64, u64) -> u64) -> KeyspaceSize {
+    KeyspaceSize { keys: operation(own.keys, other.keys), bytes: operation(own.bytes, other.bytes) }
+}
+
 const EXAMPLES_MAX: usize = 6;
 
 #[cfg(test)]
@@ -269,7 +224,7 @@ mod tests {
     }
 
     impl Cluster {
-        /// Each group with slots in `map` has a durable key of 1 KiB in each of them.
+        /// Each group with slots in `map` has a key of 1 KiB in each of them.
         fn new(map: &SlotMap) -> Self {
             let name = |n: usize| format!("m{n}");
             let group = |group, voters: std::ops::Range<usize>| Group {
@@ -367,16 +322,6 @@ mod tests {
         assert_eq!(cluster.rejection(&halves(), &goal), "");
         cluster.polled[4].disk_free_bytes = Some(1 << 20);
         assert!(cluster.rejection(&halves(), &goal).contains("on m4: they need 2 MiB of disk space"));
-    }
-
-    #[test]
-    fn the_memory_class_moves_between_the_leaders() {
-        let mut cluster = Cluster::new(&halves());
-        cluster.survey(3).memory_class = kib(20_000);
-        let plan = cluster.plan(&halves(), &gathered());
-        assert!(plan.members.iter().map(|it| it.keys_after).eq([36384, 16384, 16384, 16384, 16384, 16384]));
-        cluster.survey(0).maxmemory = 16 << 20;
-        assert!(cluster.rejection(&halves(), &gathered()).contains("on m0: they need 19 MiB"));
     }
 
     #[test]

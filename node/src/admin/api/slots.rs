@@ -124,7 +124,7 @@ impl State {
             slots: range_text(span),
             count: span.slots().len() as u64,
             group: span.group().0,
-            owner: self.group(span.group()).and_then(|group| group.leader.clone()),
+            leader: self.group(span.group()).and_then(|group| group.leader.clone()),
         };
         Slots {
             ranges: self.ownership.layout.map.spans().iter().map(range).collect(),

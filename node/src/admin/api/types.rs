@@ -248,7 +248,7 @@ pub(crate) struct SlotHolders {
     pub(crate) failures_tolerated: usize,
 }
 
-/// The cache keys on one member, in both classes. The later numbers are estimates.
+/// The cache keys on one member. The later numbers are estimates.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct MemberKeys {
     pub(crate) name: String,
@@ -287,7 +287,7 @@ pub(crate) struct SlotRange {
     pub(crate) count: u64,
     pub(crate) group: u32,
     /// The name of the group's leader, if it has one.
-    pub(crate) owner: Option<String>,
+    pub(crate) leader: Option<String>,
 }
 
 /// Consecutive slots migrating to `group`.

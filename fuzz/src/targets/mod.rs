@@ -62,7 +62,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "rdb", run: rdb::value, seeds: rdb::seeds },
     Target { name: "rdb-file", run: rdb::file, seeds: rdb::file_seeds },
     Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
-    Target { name: "cache-slots", run: slots::records, seeds: slots::seeds },
+    Target { name: "cache-slots", run: slots::steps, seeds: slots::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },
     Target { name: "gateway", run: etcd::json, seeds: etcd::json_seeds },
     Target { name: "authority", run: etcd::authority, seeds: etcd::authority_seeds },

@@ -1,45 +1,38 @@
-//! The logged steps of a slot move, and the records of the saved memory class.
+//! The logged steps of a slot move.
 
 use bytes::Bytes;
+use triune_cache::Batch;
 use triune_cache::partition::{SlotMap, Step};
 use triune_cache::testing::server::{
-    Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
+    Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Classes};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::cap::Cap;
 use super::resp::{FILL, reloaded};
 
 /// Whatever steps a replica applies, its rows must load again.
-/// Selector 0 loads the parts as records of that file, and any other applies them as steps.
-pub(super) fn records(input: &[u8]) -> bool {
-    let (selector, input) = super::select(input);
-    let mut parts = super::split(&input).into_iter();
-    let mut server = server();
+pub(super) fn steps(input: &[u8]) -> bool {
+    let mut parts = super::split(input).into_iter();
     let mut replica = Durable::default();
     let apply = |part| Step::from_bytes(part).map(|step| replica.step(step, STAMP, ReplyPolicy::Collect)).is_some();
     // Each group's keyspace has tables of a fixed size.
-    let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || {
-        if selector == 0 { parts.all(|part| server.load(part)) } else { parts.all(apply) }
-    });
+    let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || parts.all(apply));
     assert_eq!(reloaded(&mut replica).ownership(), replica.ownership());
     is_valid
 }
 
-/// Lets a member move half of its slots to a second group. Returns its file and both logs.
+/// Lets a member move half of its slots to a second group. Returns both logs.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let mut server = server();
+    let mut server = Server::new(Settings::default(), &Leader);
     let mut replicas = <[Durable; 2]>::default();
-    let mut records = <[Vec<Bytes>; 3]>::default();
+    let mut logs = <[Vec<Bytes>; 2]>::default();
     for group in GROUPS {
         server.step(&Leader, Input::Leader(group, Some(NodeId::default()), 1));
         server.step(&Leader, Input::Begin(group, 1));
     }
-    let conn = server.connect(Client::default());
-    server.receive(&Leader, conn, FILL.as_bytes());
-    // Enough rounds for the move. `records` has the file first, and then the log of each group.
+    // Enough rounds for the move.
     for _ in 0..40 {
         let mut effects = Vec::new();
         server.step(&Leader, Input::Wake);
@@ -49,29 +42,20 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let request = if let DurableRequest::InTerm(_, request) = request { *request } else { request };
             let DurableRequest::Step(step) = request else { continue };
             let replica = &mut replicas[group.0 as usize];
-            records[1 + group.0 as usize].push(step.clone().into_bytes());
+            logs[group.0 as usize].push(step.clone().into_bytes());
             let result = replica.step(step.clone(), STAMP, ReplyPolicy::Collect);
             if let (GroupId(0), Step::RegisterOwner(_)) = (group, step) {
-                replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, ReplyPolicy::Discard);
+                replica.apply(&Batch { commands: FILL.into(), ..Batch::default() }, STAMP, ReplyPolicy::Discard);
                 let spread = Step::SetGoal(SlotMap::default().spread(&GROUPS));
-                records[1].push(spread.clone().into_bytes());
+                logs[0].push(spread.clone().into_bytes());
                 replica.step(spread, STAMP, ReplyPolicy::Collect);
             }
             server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
             server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
         }
     }
-    let write = |record: &[u8]| {
-        records[0].push(Bytes::copy_from_slice(record));
-        Ok::<(), ()>(())
-    };
-    server.save(write).unwrap();
-    assert!(records.iter().all(|parts| parts.len() > 3));
-    (0..).zip(records).map(|(selector, parts)| super::with_selector(selector, super::join(&parts))).collect()
-}
-
-fn server() -> Server {
-    Server::new(Settings { classes: Some(Classes::default()), ..Settings::default() }, &Leader)
+    assert!(logs.iter().all(|steps| steps.len() > 3));
+    logs.iter().map(|steps| super::join(steps)).collect()
 }
 
 struct Leader;

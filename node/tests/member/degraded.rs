@@ -1,6 +1,6 @@
 //! Checks leadership, service to clients and leases while a member is much slower than the others.
 
-use triune_cache::{Batch, Budget, Classes, store as cache};
+use triune_cache::{Batch, Budget, store as cache};
 use triune_consensus::{MachineInput, Role};
 use triune_kv::store::{self as kv, KvReply, StreamId, WatchRequest};
 use triune_member::ProtocolKind;
@@ -410,32 +410,8 @@ fn restart_proxy(c: &mut Cluster, n: usize, outage: Nanos) {
 }
 
 #[test]
-fn a_proxy_that_restarts_causes_no_election_in_a_group_with_memory_databases() {
-    for protocol in PROTOCOLS {
-        let outages_ms: &[u64] = if protocol == ProtocolKind::Paxos { &[400, 600] } else { &[400, 600, 850] };
-        for &outage_ms in outages_ms {
-            let (mut c, leader) = cluster(protocol, 0);
-            let before = terms(&c);
-            // The outage begins shortly before a sample of the links, so that most samples fall into it.
-            c.run_for(Nanos::from_millis(240));
-            restart_proxy(&mut c, leader, Nanos::from_millis(outage_ms));
-            assert_eq!(terms(&c), before, "{protocol:?}, {outage_ms} ms");
-            // The leader may seem slow now, and transfer its leadership. That is quick, and preserves the keys.
-            c.run_for(Nanos::from_millis(500));
-            let holder = c.last_successor.unwrap_or(c.nodes[leader].id);
-            assert_eq!(c.leader().map(|n| c.nodes[n].id), Some(holder), "{protocol:?}, {outage_ms} ms");
-            let expected = if c.last_successor.is_some() { terms(&c) } else { before };
-            c.run_for(secs(3));
-            assert_eq!(terms(&c), expected, "{protocol:?}, {outage_ms} ms");
-        }
-    }
-}
-
-#[test]
-fn a_crash_hint_causes_an_early_election_without_memory_databases() {
-    let mut limits = Limits::default();
-    limits.stores.cache.first_classes = Classes::ALL_DURABLE;
-    let mut c = Cluster::with(3, limits, 10_000);
+fn a_crash_hint_causes_an_early_election() {
+    let mut c = Cluster::new(3);
     c.run_for(secs(6));
     let leader = c.leader().unwrap();
     restart_proxy(&mut c, leader, Nanos::from_millis(100));

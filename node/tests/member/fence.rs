@@ -35,7 +35,7 @@ fn a_fence_outlasts_restarts_and_only_the_abort_of_its_attempt_lifts_it() {
 }
 
 #[test]
-fn no_member_may_serve_the_memory_databases_during_a_pause() {
+fn no_member_gets_the_lease_of_a_leader_during_a_pause() {
     let mut c = Cluster::ready(3);
     assert!(grants_leader_lease(&mut c));
     send(&mut c, &[Fence::raised(1)]);

@@ -1,4 +1,4 @@
-//! Fill tokens of a durable database, through failovers, restarts and snapshots.
+//! Fill tokens, through failovers, restarts and snapshots.
 
 use triune_cache::Batch;
 use triune_cache::store::{CacheReply, Op, Query};

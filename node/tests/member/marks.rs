@@ -1,4 +1,4 @@
-//! The marks of invalidated keys in a durable database, through failovers, restarts and snapshots.
+//! The marks of invalidated keys, through failovers, restarts and snapshots.
 
 use triune_cache::store::limits::INVALIDATION_WINDOW_MS;
 use triune_member::testing::MemberLimits;

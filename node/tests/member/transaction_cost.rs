@@ -1,6 +1,6 @@
 //! What a transaction across the three stores costs a member, in counts that do not depend on the machine.
 //!
-//! The workload is a shop's order: a compare, a new key, a durable cache entry and a record.
+//! The workload is a shop's order: a compare, a new key, a cache entry and a record.
 
 use bytes::Bytes;
 use triune_cache::txn as cache_txn;
@@ -59,7 +59,7 @@ fn order(number: u64, value: &Bytes) -> Call {
     let put = mvcc::Request::Put(mvcc::PutOp { key: key.clone(), value: value.clone(), ..Default::default() });
     let row = mvcc::TxnOp { compares: vec![is_new], success: vec![put.into()], failure: Vec::new() };
 
-    let set = cache_txn::Step::set(DURABLE_DB, key.clone(), value.clone(), None);
+    let set = cache_txn::Step::set(0, key.clone(), value.clone(), None);
     let entry = cache_txn::Txn { success: vec![set], ..Default::default() };
 
     let publish = triune_mq::Publish { key: Some(key), ..triune_mq::Publish::new("orders", value.clone()) };
@@ -68,4 +68,3 @@ fn order(number: u64, value: &Bytes) -> Call {
 }
 
 const ORDERS: u64 = 500;
-const DURABLE_DB: u8 = 8;

@@ -13,17 +13,16 @@ use triune_mq::{Batch, Sequence};
 
 use crate::harness::{Cluster, Server, triune, until, until_async};
 use crate::kafka::client::{Client, produce, record};
-use crate::redis::{BOTH_CLASSES, Redis};
+use crate::redis::Redis;
 use crate::{channel, get, put, runtime, serving};
 
 const SERVER: Server = Server::Triune { disk: "real" };
 
 #[test]
-fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rejected() {
+fn a_backup_has_offsets_producers_and_the_cache_and_bad_restores_are_rejected() {
     let mut old = Cluster::prepare_sized(SERVER, 1);
-    old.flag(BOTH_CLASSES);
     old.launch(0);
-    Redis::connect(&old.redis_addrs()[0]).call("SET k memory;SELECT 8;SET k durable");
+    Redis::connect(&old.redis_addrs()[0]).call("SET k 0;SELECT 8;SET k 8");
     let mut kafka = Client::connect(&old.kafka_addrs()[0]);
     kafka.create("t");
     let producer_id = kafka.call(&InitProducerIdRequest::default()).producer_id;
@@ -51,8 +50,7 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     assert!(fresh.unwrap().contains("at revision"));
 
     let mut new = Cluster::restore(&file, 2, &[]);
-    assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$-1 +OK $7 durable");
-    assert!(Redis::connect(&new.redis_addrs()[0]).call("CONFIG GET cache-memory-databases").ends_with(" 0-7"));
+    assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("GET k;SELECT 8;GET k"), "$1 0 +OK $1 8");
     let mut kafka = Client::connect(&new.kafka_addrs()[0]);
     assert_eq!(kafka.produce(&numbered(0)), Ok(0), "the repeated batch is recognised");
     let first_new = kafka.produce(&numbered(1)).unwrap();

@@ -41,8 +41,6 @@ fn wrong_flags_and_keys_are_rejected_by_name() {
     rejected(&["start", "--config", file.to_str().unwrap()], &["adress", "etcd.addr"]);
     std::fs::write(&file, "[tls]\ncert = \"cert.pem\"\n").unwrap();
     rejected(&["start", "--config", file.to_str().unwrap()], &["tls.cert requires tls.key"]);
-    rejected(&["start", "--cache-bind", "0/u:=/u/"], &["cache.bind", "--cache-memory-databases"]);
-    rejected(&["start", "--cache-bind", "u:=/u/"], &["DATABASE/CACHE_PREFIX"]);
     rejected(&["start", "--etcd-addr", "0.0.0.0:2379"], &["--etcd-advertise"]);
     rejected(&["start", "--etcd-addr", "0.0.0.0:2379", "--etcd-advertise", "h:2379"], &["--insecure"]);
     let _ = std::fs::remove_dir_all(dir);

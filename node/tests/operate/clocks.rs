@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use crate::harness::{Cluster, Server, until};
 use crate::maintenance::http_get;
-use crate::redis::{Redis, owner};
+use crate::redis::{Redis, leader};
 use crate::runtime;
 
 const DAY_S: i64 = 86_400;
@@ -14,7 +14,7 @@ const DAY_S: i64 = 86_400;
 #[ignore = "needs libfaketime"]
 fn a_leader_with_a_wrong_clock_changes_no_expiry_and_reports_it() {
     let mut cluster = start();
-    let leader = owner(&cluster);
+    let leader = leader(&cluster);
     let addr = cluster.redis_addrs().swap_remove(leader);
     set_clock(&cluster, leader, DAY_S);
     await_skew(&cluster, leader, DAY_S);
@@ -25,7 +25,7 @@ fn a_leader_with_a_wrong_clock_changes_no_expiry_and_reports_it() {
     cluster.kill_all();
     (0..3).for_each(|at| cluster.launch(at));
     await_skew(&cluster, leader, DAY_S);
-    assert_eq!(call(&addr, "SELECT 8;EXISTS relative absolute"), "+OK :2");
+    assert_eq!(call(&addr, "EXISTS relative absolute"), ":2");
     check_expiry(&addr, 0);
 
     set_clock(&cluster, leader, 0);
@@ -47,36 +47,35 @@ fn a_step_of_all_clocks_moves_only_absolute_expiries_and_downtime_counts() {
         }
         // Reads take the wall-clock time from the log, where the step may not be committed yet. A write brings it
         // there.
-        assert_eq!(call(&addr, "SELECT 8;SET stamp x"), "+OK +OK");
+        assert_eq!(call(&addr, "SET stamp x"), "+OK");
         // The key that expired with the first step does not return with the second.
-        assert_eq!(call(&addr, "SELECT 8;EXISTS relative;EXISTS absolute"), "+OK :1 :0");
+        assert_eq!(call(&addr, "EXISTS relative;EXISTS absolute"), ":1 :0");
     }
     check_expiry(&addr, -DAY_S);
 
-    assert_eq!(call(&addr, "SELECT 8;SET long x EX 36000"), "+OK +OK");
+    assert_eq!(call(&addr, "SET long x EX 36000"), "+OK");
     cluster.kill_all();
     (0..3).for_each(|at| set_clock(&cluster, at, 7_200 - DAY_S));
     (0..3).for_each(|at| cluster.launch(at));
-    assert_eq!(call(&addr, "SELECT 8;EXISTS relative absolute;EXISTS long"), "+OK :0 :1");
+    assert_eq!(call(&addr, "EXISTS relative absolute;EXISTS long"), ":0 :1");
 }
 
 /// Leaves two keys that expire in an hour. The cluster's wall-clock time must be `ahead_s` from the true one.
 fn check_expiry(addr: &str, ahead_s: i64) {
-    for db in [0, 8] {
-        let at_s = now_s() + ahead_s + 3_600;
-        let set = format!("SELECT {db};SET relative x EX 3600;SET absolute x EXAT {at_s};SET lock x PX 100");
-        let check = format!("{set};EXPIRETIME absolute;EXISTS relative absolute");
-        assert_eq!(call(addr, &check), format!("+OK +OK +OK +OK :{at_s} :2"));
-        let script = format!("SELECT {db};EVAL \"return redis.call('TTL', KEYS[1])\" 1 absolute");
-        let ttl_s: i64 = call(addr, &script).trim_start_matches("+OK :").parse().unwrap();
-        assert!((3_000..=3_602).contains(&ttl_s), "{ttl_s}");
-        until("the lock expires", || (call(addr, &format!("SELECT {db};EXISTS lock")) == "+OK :0").then_some(()));
-    }
+    let at_s = now_s() + ahead_s + 3_600;
+    let set = format!("SET relative x EX 3600;SET absolute x EXAT {at_s};SET lock x PX 100");
+    let check = format!("{set};EXPIRETIME absolute;EXISTS relative absolute");
+    assert_eq!(call(addr, &check), format!("+OK +OK +OK :{at_s} :2"));
+    let script = "EVAL \"return redis.call('TTL', KEYS[1])\" 1 absolute";
+    let ttl_s: i64 = call(addr, script).trim_start_matches(':').parse().unwrap();
+    assert!((3_000..=3_602).contains(&ttl_s), "{ttl_s}");
+    until("the lock expires", || (call(addr, "EXISTS lock") == ":0").then_some(()));
 }
 
 /// Retries commands that an election has interrupted.
 fn call(addr: &str, commands: &str) -> String {
-    let is_final = |replies: &String| !replies.contains(" -") && !replies.contains("CLOSED");
+    let is_final =
+        |replies: &String| !replies.starts_with('-') && !replies.contains(" -") && !replies.contains("CLOSED");
     until(commands, || Some(Redis::connect(addr).call(commands)).filter(is_final))
 }
 
@@ -84,7 +83,6 @@ fn start() -> Cluster {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     assert!(std::fs::exists(&library).unwrap(), "install libfaketime");
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    cluster.flag("--cache-memory-databases=0");
     for at in 0..3 {
         set_clock(&cluster, at, 0);
         cluster.env(at, "LD_PRELOAD", &library);

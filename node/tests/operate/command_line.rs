@@ -53,7 +53,7 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     assert_eq!(parsed("consumer-group list"), json!([{ "group": "g", "state": "Empty" }]));
     let offsets = json!([{ "topic": "t", "partition": 0, "committed": 1, "next_offset": 2, "lag": 1 }]);
     assert_eq!(parsed("consumer-group describe g"), json!({ "state": "Empty", "offsets": offsets, "members": [] }));
-    let ranges = json!([{ "slots": "0-16383", "count": 16384, "group": 0, "owner": "m0" }]);
+    let ranges = json!([{ "slots": "0-16383", "count": 16384, "group": 0, "leader": "m0" }]);
     assert_eq!(parsed("slots list"), json!({ "ranges": ranges, "moves": [], "is_spread": false }));
     assert_eq!(parsed("source list"), json!([]));
     assert_eq!(parsed("member list")["members"][0]["name"], "m0");

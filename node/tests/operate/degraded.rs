@@ -17,7 +17,7 @@ use triune_mq::wire::{ErrorCode, InitProducerIdRequest};
 use crate::harness::{Cluster, LinkFault, Links, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::monitoring::metric;
-use crate::redis::{BOTH_CLASSES, Redis};
+use crate::redis::Redis;
 use crate::{channel, put, runtime};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -168,7 +168,7 @@ fn a_follower_whose_disk_hangs_notifies_the_clients_that_wait_there() {
 
 fn run(protocol: &'static str, degradation: Degradation) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
-    for flag in ["--protocol", protocol, BOTH_CLASSES] {
+    for flag in ["--protocol", protocol] {
         cluster.flag(flag);
     }
     let links = Links::between(&mut cluster);
@@ -179,15 +179,14 @@ fn run(protocol: &'static str, degradation: Degradation) {
     let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
     let other = (degraded + 1) % 3;
     let mut redis = Redis::connect(&cluster.redis_addrs()[other]);
-    assert_eq!(redis.call("SET kept in-memory"), "+OK");
+    assert_eq!(redis.call("SET kept v"), "+OK");
 
     let clients = Clients::default();
     thread::scope(|scope| {
         // A failed assertion must stop the clients too, or the scope would wait for them.
         let _stop = StopOnDrop(&clients);
         scope.spawn(|| clients.write_keys(&cluster, other));
-        scope.spawn(|| clients.write_cache(&cluster, other, "memory class", 0));
-        scope.spawn(|| clients.write_cache(&cluster, other, "durable class", 8));
+        scope.spawn(|| clients.write_cache(&cluster, other));
         scope.spawn(|| clients.produce(&cluster, other));
         // A member whose disk is degraded still forwards renewals.
         let has_faulty_disk = matches!(degradation, Degradation::HangingDisk | Degradation::SlowDisk);
@@ -216,7 +215,7 @@ fn run(protocol: &'static str, degradation: Degradation) {
 
     links.repair();
     if matches!(degradation, Degradation::HangingDisk | Degradation::SlowDisk) {
-        assert_eq!(redis.call("GET kept"), "$9 in-memory", "the cache was handed over");
+        assert_eq!(redis.call("GET kept"), "$1 v");
         std::fs::remove_file(cluster.data(degraded).join(DELAY_FILE)).unwrap();
     }
     let writes = || runtime().block_on(async { put(&channel(&cluster.endpoints()[degraded]), "k", b"v").await.ok() });
@@ -264,7 +263,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 impl Clients {
-    const KINDS: usize = 5;
+    const KINDS: usize = 4;
 
     fn write_keys(&self, cluster: &Cluster, at: usize) {
         let runtime = runtime();
@@ -272,10 +271,9 @@ impl Clients {
         self.repeat("keys", || runtime.block_on(put(&channel, "k", b"v")).is_ok());
     }
 
-    fn write_cache(&self, cluster: &Cluster, at: usize, kind: &'static str, database: u8) {
+    fn write_cache(&self, cluster: &Cluster, at: usize) {
         let mut redis = Redis::connect(&cluster.redis_addrs()[at]);
-        assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
-        self.repeat(kind, || redis.call("SET k v") == "+OK");
+        self.repeat("cache", || redis.call("SET k v") == "+OK");
     }
 
     fn produce(&self, cluster: &Cluster, at: usize) {

@@ -9,8 +9,10 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use triune_cache::DATABASES;
 
 use crate::harness::{output, scratch, until};
+use crate::redis::Redis;
 
 #[test]
 fn the_command_has_the_addresses_and_the_standard_streams() {
@@ -24,6 +26,21 @@ fn the_command_has_the_addresses_and_the_standard_streams() {
     let done = child.wait_with_output().unwrap();
     assert!(done.status.success() && done.stdout == b"input\nv\n" && done.stderr == b"error\n", "{done:?}");
     assert!(tmp.is_empty());
+}
+
+#[test]
+fn a_transaction_across_stores_commits_in_every_database() {
+    let tmp = Tmp::new();
+    // The cluster ends with its command, which ends with its input.
+    let mut command = tmp.script(&[], "echo $REDIS_HOST:$REDIS_PORT; cat");
+    let (mut child, addr) = first_line(command.stdin(Stdio::piped()));
+    let mut redis = Redis::connect(&addr);
+    for db in 0..DATABASES {
+        let replies = redis.call(&format!("SELECT {db};MULTI;HSET c a 1;MQ.PRODUCE t k v PARTITION 0;EXEC"));
+        assert_eq!(replies, format!("+OK +OK +QUEUED +QUEUED *2 :1 *2 :0 :{db}"));
+    }
+    drop(child.stdin.take());
+    assert!(child.wait().unwrap().success());
 }
 
 #[test]

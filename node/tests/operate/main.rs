@@ -47,7 +47,6 @@ mod placed_cache;
 mod postgres;
 mod probes;
 mod ranges;
-mod read_through;
 mod records;
 mod redis;
 mod redis_memory;

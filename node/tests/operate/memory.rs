@@ -9,27 +9,25 @@ use crate::{channel, kafka, put, runtime};
 
 #[test]
 fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted() {
-    let (cluster, addr) = one_member(&["--memory-budget=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
+    let (cluster, addr) = one_member(&["--memory-budget=512MiB", "--maxmemory=0"]);
     let endpoint = cluster.endpoints().swap_remove(0);
     let put = || runtime().block_on(async { put(&channel(&endpoint), "k", b"v").await });
     let is_short = || runtime().block_on(metric(&endpoint, "triune_memory_pressure")) == Some(1.0);
-    let mut durable = Redis::connect(&addr);
-    until("the member serves", || (durable.call("SET a 1") == "+OK").then_some(()));
+    let mut redis = Redis::connect(&addr);
+    until("the member serves", || (redis.call("SET a 1") == "+OK").then_some(()));
     let mut producer = kafka::client::Client::connect(&cluster.kafka_addrs()[0]);
     producer.create("t");
     let record = kafka::client::produce("t", kafka::client::batch("v"));
 
     // That is five eighths of the budget. The last of them may be rejected already.
-    let mut memory = Redis::connect(&addr);
-    assert_eq!(memory.call("SELECT 8"), "+OK");
     for key in 0..80 {
-        memory.call(&format!("SETRANGE {key} {} x", 4 << 20));
+        redis.call(&format!("SETRANGE {key} {} x", 4 << 20));
     }
     until("the member is short of memory", || is_short().then_some(()));
 
-    until("the memory class is full", || memory.call("SET more 1").starts_with("-OOM").then_some(()));
+    until("the cache is full", || redis.call("SET more 1").starts_with("-OOM").then_some(()));
     for command in ["SET b 1", "KV.PUT k v", "MQ.PRODUCE t k v"] {
-        let reply = durable.call(command);
+        let reply = redis.call(command);
         assert!(reply.starts_with("-OOM") && reply.contains("memory budget"), "{command}: {reply}");
     }
     let error = put().unwrap_err();
@@ -40,8 +38,8 @@ fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted(
     let checked = triune(&[&"status", &"--check", &"--endpoints", &endpoint]);
     assert!(checked.is_err_and(|stderr| !stderr.contains("--check")), "the problem must fail the check");
 
-    assert_eq!(durable.call("DEL a"), ":1");
-    assert_eq!(memory.call("FLUSHDB"), "+OK");
+    assert_eq!(redis.call("DEL a"), ":1");
+    assert_eq!(redis.call("FLUSHDB"), "+OK");
     until("puts are accepted again", || put().ok());
-    until("the memory class grows again", || (memory.call("SET more 1;SET most 1") == "+OK +OK").then_some(()));
+    until("the cache grows again", || (redis.call("SET more 1;SET most 1") == "+OK +OK").then_some(()));
 }

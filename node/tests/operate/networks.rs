@@ -46,7 +46,6 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             ("etcd.addr", addr()),
             ("redis.addr", addr()),
             ("redis.cluster_addr", addr()),
-            ("cache.memory_databases", "8".into()),
         ]
     });
     let setting = |member: usize, path: &str| &configs[member].iter().find(|(key, _)| *key == path).unwrap().1;
@@ -60,15 +59,9 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
     });
     for (writer, reader) in [(0, 1), (1, 2), (2, 0)] {
         let name = setting(writer, "node.name");
-        // Database 8 is in memory, so its commands bypass the log.
-        for database in [0, 8] {
-            let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(setting(n, "redis.addr")));
-            for redis in [&mut to, &mut from] {
-                assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
-            }
-            until("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
-            assert_eq!(from.call("GET k"), format!("$1 {name}"));
-        }
+        let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(setting(n, "redis.addr")));
+        until("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
+        assert_eq!(from.call("GET k"), format!("$1 {name}"));
         runtime.block_on(async {
             let [to, from] = [writer, reader].map(|n| channel(setting(n, "etcd.addr")));
             put(&to, "k", name.as_bytes()).await.unwrap();

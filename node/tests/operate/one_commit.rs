@@ -1,4 +1,4 @@
-//! One commit from a Redis client, on real processes. Databases 0 to 7 are in memory, and 8 to 15 are durable.
+//! One commit from a Redis client, on real processes.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use triune_mq::{Batch, RawRecord};
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, fetch};
 use crate::monitoring::metric;
-use crate::redis::{BOTH_CLASSES, Redis, one_member};
+use crate::redis::{Redis, one_member};
 use crate::redis_users::auth;
 use crate::{channel, get, runtime};
 
@@ -91,24 +91,22 @@ fn a_consumer_transforms_and_writes_exactly_once() {
 }
 
 #[test]
-fn guards_watches_and_blocked_workers_work_in_both_classes() {
+fn guards_watches_and_blocked_workers_work_in_a_transaction_across_stores() {
     let (_cluster, addr) = one_member(&[]);
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
     assert_eq!(redis.call("TXN.ONCE id 60;TXN.ONCE id 60;TXN.FORGET id;TXN.ONCE id 60"), "+OK $-1 :1 +OK");
-    for select in ["SELECT 0", "SELECT 8"] {
-        redis.call(&format!("KV.DEL row;{select};WATCH k"));
-        other.call(&format!("{select};SET k theirs"));
-        assert_eq!(exec(&mut redis, "SET k ours;KV.PUT row v"), "*-1");
-        assert_eq!(redis.call("KV.GET row;WATCH k"), "$-1 +OK");
-        assert_eq!(exec(&mut redis, "SET k ours GET;KV.DEL row"), "*2 $6 theirs :0");
-        assert_eq!(other.call("GET k"), "$4 ours");
-    }
+    redis.call("WATCH k");
+    other.call("SET k theirs");
+    assert_eq!(exec(&mut redis, "SET k ours;KV.PUT row v"), "*-1");
+    assert_eq!(redis.call("KV.GET row;WATCH k"), "$-1 +OK");
+    assert_eq!(exec(&mut redis, "SET k ours GET;KV.DEL row"), "*2 $6 theirs :0");
+    assert_eq!(other.call("GET k"), "$4 ours");
 
     other.send("BRPOP jobs 0\r\n");
     redis.await_blocked(1);
     redis.call("HELLO 3");
-    let replies = exec(&mut redis, "LPUSH jobs ship;LPUSH k x;HGETALL none;SELECT 0;DEL k;GET k;PUBLISH news x");
-    assert_eq!(replies, "*7 :1 -WRONGTYPE Operation against a key holding the wrong kind of value %0 +OK :1 _ :0");
+    let replies = exec(&mut redis, "LPUSH jobs ship;LPUSH k x;HGETALL none;DEL k;GET k;PUBLISH news x;KV.GET row");
+    assert_eq!(replies, "*7 :1 -WRONGTYPE Operation against a key holding the wrong kind of value %0 :1 _ :0 _");
     assert_eq!(other.reply(), "*2 $4 jobs $4 ship");
 }
 
@@ -117,7 +115,7 @@ fn a_transaction_with_bad_input_reports_why_and_changes_nothing() {
     let (cluster, addr) = one_member(&["--mq-auto-create-topics=false", "--cache-work-max=1000"]);
     let mut redis = Redis::connect(&addr);
     crate::kafka::command(&cluster, "topic create orders", "").unwrap();
-    redis.call("SELECT 8;SETRANGE text 9999 x");
+    redis.call("SETRANGE text 9999 x");
     for (command, reason) in [
         ("MQ.PRODUCE ordres k v", "\"ordres\": it does not exist"),
         ("MQ.PRODUCE orders k v PARTITION 1", "partition does not exist"),
@@ -125,7 +123,6 @@ fn a_transaction_with_bad_input_reports_why_and_changes_nothing() {
         ("KV.CHECK row SIZE 1", "expected MOD"),
         ("TXN.ADVANCE cursor 5 4", "at least the bound"),
         ("LCS text text", "--cache-work-max"),
-        ("SELECT 0;INCR n", "not 'incr'"),
     ] {
         let reply = exec(&mut redis, &format!("KV.PUT row v;SET k v;MQ.PRODUCE orders k v;{command}"));
         assert!(reply.starts_with(ABORTED) && reply.contains(reason), "{command}: {reply}");
@@ -140,7 +137,6 @@ fn a_transaction_with_bad_input_reports_why_and_changes_nothing() {
 fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
     let (_cluster, addr) = one_member(&["--etcd-request-size-max=1KiB", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
-    redis.call("SELECT 8");
     let value = "x".repeat(50_000);
     for (command, reply) in [
         (format!("APPEND k {value}"), ":50000"),
@@ -160,7 +156,6 @@ fn the_request_limit_of_etcd_does_not_bound_the_cache_part_of_a_multi() {
 fn a_transaction_with_too_many_arguments_is_rejected() {
     let (_cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    redis.call("SELECT 8");
     let pushes = format!(";RPUSH list{}", " x".repeat(25_000)).repeat(20);
     let reply = exec(&mut redis, &format!("KV.GET row{pushes}"));
     assert!(reply.ends_with("may have 500000 arguments"), "{reply}");
@@ -201,18 +196,15 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
     cluster.divide_slots_among_three_groups();
     crate::kafka::command(&cluster, "topic create t --partitions 3", "").unwrap();
-    for select in ["SELECT 0", "SELECT 8"] {
-        assert_eq!([redis.call(select), other.call(select)], ["+OK"; 2]);
-        assert_eq!(exec(&mut redis, "SET a 1;SET b 2;SET c 3;GET a"), "*4 +OK +OK +OK $1 1");
-        assert_eq!(redis.call("WATCH a b c"), "+OK");
-        assert_eq!(other.call("SET c 4"), "+OK");
-        assert_eq!(exec(&mut redis, "DEL a b"), "*-1");
-        assert_eq!(redis.call("WATCH a b c"), "+OK");
-        assert_eq!(exec(&mut redis, "DEL a b none;GET c"), "*2 :2 $1 4");
-        assert_eq!(other.call("GET a;GET b"), "$-1 $-1");
-        for body in ["DEL a;SORT c BY w*", "DEL a;FLUSHDB", "DEL c;EVAL return 2 a b"] {
-            assert!(exec(&mut redis, body).starts_with("-CROSSSLOT"), "{body}");
-        }
+    assert_eq!(exec(&mut redis, "SET a 1;SET b 2;SET c 3;GET a"), "*4 +OK +OK +OK $1 1");
+    assert_eq!(redis.call("WATCH a b c"), "+OK");
+    assert_eq!(other.call("SET c 4"), "+OK");
+    assert_eq!(exec(&mut redis, "DEL a b"), "*-1");
+    assert_eq!(redis.call("WATCH a b c"), "+OK");
+    assert_eq!(exec(&mut redis, "DEL a b none;GET c"), "*2 :2 $1 4");
+    assert_eq!(other.call("GET a;GET b"), "$-1 $-1");
+    for body in ["DEL a;SORT c BY w*", "DEL a;FLUSHDB", "DEL c;EVAL return 2 a b"] {
+        assert!(exec(&mut redis, body).starts_with("-CROSSSLOT"), "{body}");
     }
 
     other.send("BRPOP a 0\r\n");
@@ -228,7 +220,7 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
 
 #[test]
 fn scripts_commit_with_the_other_stores_in_any_group() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
     cluster.divide_slots_among_three_groups();
     let mut subscriber = Redis::connect(&cluster.redis_addrs()[0]);
     assert_eq!(subscriber.call("SUBSCRIBE news"), "*3 $9 subscribe $4 news :1");
@@ -277,7 +269,7 @@ fn scripts_in_transactions_share_a_key_with_plain_writes_and_other_scripts() {
 
 #[test]
 fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--redis-cluster-database=8", BOTH_CLASSES]);
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--redis-cluster-database=8"]);
     // Two of the three members follow in each group.
     cluster.divide_slots_among_three_groups();
     for (member, addr) in cluster.redis_cluster_addrs().iter().enumerate() {
@@ -319,7 +311,6 @@ fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
         ("RENAME a b;SETRANGE b 1100000 x", "limited to 1 MiB"),
         ("RENAME a b;SETRANGE b 99999 x;LCS b b", "100 ms of work"),
         ("SMOVE a b x;SSCAN b 0", "cannot scan"),
-        ("SELECT 0;RENAME a b", "not 'rename'"),
     ] {
         let reply = exec(&mut redis, &format!("DEL {{a}}s2;{body}"));
         assert!(reply.starts_with(ABORTED) && reply.contains(reason), "{body}: {reply}");
@@ -377,7 +368,6 @@ fn a_new_offset_beyond_the_limit_is_rejected_before_anything_has_changed() {
     let mut redis = Redis::connect(&addr);
     kafka(&cluster).create("t");
     let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
-    redis.call("SELECT 8");
     // The limit leaves space for one offset.
     let (stored, rejected): (Vec<_>, Vec<_>) = (0..3).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
     assert_eq!((stored.len(), redis.call("GET count")), (1, "$1 1".into()));

@@ -1,6 +1,6 @@
 //! Cache slots in data groups, as the clients of a member without a replica see them.
 //!
-//! Databases 0 to 7 are in memory, and 8 to 15 are durable. The slot of the tag `{a}` is always in group 2000.
+//! The slot of the tag `{a}` is always in group 2000.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,10 +8,10 @@ use std::thread;
 
 use crate::harness::{Cluster, Group, Server, triune, until};
 use crate::kafka::command;
-use crate::redis::{BOTH_CLASSES, Redis};
+use crate::redis::Redis;
 
 const SERVER: Server = Server::Triune { disk: "real" };
-const FLAGS: [&str; 3] = [BOTH_CLASSES, "--redis-cluster-database=8", "--notify-keyspace-events=E$"];
+const FLAGS: [&str; 1] = ["--notify-keyspace-events=E$"];
 
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
@@ -24,7 +24,7 @@ fn a_member_without_a_replica_serves_every_kind_of_client() {
     cluster.spread_slots();
     cluster.move_slots("{a}", 2000);
     serve_every_kind_of_client(&cluster, "spread");
-    assert_eq!(command(&cluster, "consume orders", "").unwrap(), "0 8 0 8");
+    assert_eq!(command(&cluster, "consume orders", "").unwrap(), "in-one-group spread");
     a_backup_restores_onto_fewer_members(cluster);
 }
 
@@ -129,52 +129,43 @@ impl Roles {
     }
 }
 
-/// Opens connections to one database.
-struct Database {
-    number: u8,
+/// Opens connections to members that do not lead group 2000.
+struct Members {
     outsider: String,
     follower: String,
 }
 
-impl Database {
+impl Members {
     fn at_outsider(&self) -> Redis {
-        select(&self.outsider, self.number)
+        Redis::connect(&self.outsider)
     }
 
     fn at_follower(&self) -> Redis {
-        select(&self.follower, self.number)
+        Redis::connect(&self.follower)
     }
-}
-
-fn select(addr: &str, database: u8) -> Redis {
-    let mut redis = Redis::connect(addr);
-    assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
-    redis
 }
 
 fn serve_every_kind_of_client(cluster: &Cluster, round: &str) {
     let (roles, addrs) = (Roles::of(cluster), cluster.redis_addrs());
-    for number in [0, 8] {
-        eprintln!("{round}, database {number}");
-        let (outsider, follower) = (addrs[roles.outsider].clone(), addrs[roles.followers[0]].clone());
-        let database = &Database { number, outsider, follower };
-        assert_eq!(database.at_outsider().call("FLUSHALL;DBSIZE"), "+OK :0");
-        keyspace_commands_cover_all_groups(database);
-        commands_and_pipelines_keep_their_order(database);
-        blocked_clients_wake(database);
-        a_watch_sees_other_members(database);
-        scripts_and_functions_run(database);
-        tracked_keys_are_invalidated(database);
-        each_notification_arrives_once(database);
-        fill_tokens_are_shared(database);
-        a_transaction_reaches_all_stores(database, round);
-    }
+    eprintln!("{round}");
+    let (outsider, follower) = (addrs[roles.outsider].clone(), addrs[roles.followers[0]].clone());
+    let members = &Members { outsider, follower };
+    assert_eq!(members.at_outsider().call("FLUSHALL;DBSIZE"), "+OK :0");
+    keyspace_commands_cover_all_groups(members);
+    commands_and_pipelines_keep_their_order(members);
+    blocked_clients_wake(members);
+    a_watch_sees_other_members(members);
+    scripts_and_functions_run(members);
+    tracked_keys_are_invalidated(members);
+    each_notification_arrives_once(members);
+    fill_tokens_are_shared(members);
+    a_transaction_reaches_all_stores(members, round);
     a_cluster_client_is_redirected(cluster, &roles);
 }
 
 /// Needs an empty database, and leaves the keys `key:0` to `key:99`.
-fn keyspace_commands_cover_all_groups(database: &Database) {
-    let mut redis = database.at_outsider();
+fn keyspace_commands_cover_all_groups(members: &Members) {
+    let mut redis = members.at_outsider();
     let keys = BTreeSet::from_iter((0..100).map(|n| format!("key:{n}")));
     let sets = Vec::from_iter(keys.iter().map(|key| format!("SET {key} {key}")));
     assert_eq!(redis.call(&sets.join(";")), ["+OK"; 100].join(" "));
@@ -193,12 +184,11 @@ fn keyspace_commands_cover_all_groups(database: &Database) {
         }
     }
     assert_eq!(scanned, keys);
-    let line = format!("db{}:keys=100,", database.number);
-    until(&line, || redis.call("INFO keyspace").find(&line));
+    until("INFO counts the keys", || redis.call("INFO keyspace").find("db0:keys=100,"));
 }
 
-fn commands_and_pipelines_keep_their_order(database: &Database) {
-    let (mut redis, mut other) = (database.at_outsider(), database.at_follower());
+fn commands_and_pipelines_keep_their_order(members: &Members) {
+    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
     let replies = redis.call("MSET {a}1 1 {a}2 2;INCR {a}1;LPUSH {a}1 x;MGET {a}1 {a}2");
     assert_eq!(replies, "+OK :2 -WRONGTYPE Operation against a key holding the wrong kind of value *2 $1 2 $1 2");
     assert_eq!(other.call("INCR {a}1"), ":3");
@@ -211,20 +201,20 @@ fn commands_and_pipelines_keep_their_order(database: &Database) {
     assert!(redis.call("GET {a}large") == format!("$300001 {}x", "\0".repeat(300_000)));
 }
 
-fn blocked_clients_wake(database: &Database) {
-    let [mut redis, mut worker, mut reader] = [(); 3].map(|()| database.at_outsider());
+fn blocked_clients_wake(members: &Members) {
+    let [mut redis, mut worker, mut reader] = [(); 3].map(|()| members.at_outsider());
     assert_eq!(worker.call("BLPOP {a}jobs 0.01"), "*-1");
     worker.send("BLPOP {a}jobs 0\r\n");
     reader.send("XREAD BLOCK 0 STREAMS {a}events $\r\n");
     redis.await_blocked(2);
-    assert_eq!(database.at_follower().call("RPUSH {a}jobs x y;XADD {a}events 1 f v"), ":2 $3 1-0");
+    assert_eq!(members.at_follower().call("RPUSH {a}jobs x y;XADD {a}events 1 f v"), ":2 $3 1-0");
     assert_eq!(worker.reply(), "*2 $7 {a}jobs $1 x");
     assert_eq!(reader.reply(), "*1 *2 $9 {a}events *1 *2 $3 1-0 *2 $1 f $1 v");
     assert_eq!(redis.call("LRANGE {a}jobs 0 -1"), "*1 $1 y");
 }
 
-fn a_watch_sees_other_members(database: &Database) {
-    let (mut redis, mut other) = (database.at_outsider(), database.at_follower());
+fn a_watch_sees_other_members(members: &Members) {
+    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
     let transaction = "MULTI;INCR {a}stock;GET {a}stock;EXEC";
     assert_eq!(redis.call("WATCH {a}stock"), "+OK");
     assert_eq!(other.call("SET {a}stock 5"), "+OK");
@@ -233,8 +223,8 @@ fn a_watch_sees_other_members(database: &Database) {
     assert_eq!(redis.call(transaction), "+OK +QUEUED +QUEUED *2 :6 $1 6");
 }
 
-fn scripts_and_functions_run(database: &Database) {
-    let (mut redis, mut other) = (database.at_outsider(), database.at_follower());
+fn scripts_and_functions_run(members: &Members) {
+    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
     let script = "\"return redis.call('incrby', KEYS[1], ARGV[1])\"";
     assert_eq!(redis.call(&format!("EVAL {script} 1 {{a}}sum 2")), ":2");
     let loaded = other.call(&format!("SCRIPT LOAD {script}"));
@@ -244,8 +234,8 @@ fn scripts_and_functions_run(database: &Database) {
     assert_eq!(redis.call("FCALL f 1 {a}sum"), ":6");
 }
 
-fn tracked_keys_are_invalidated(database: &Database) {
-    let (mut redis, mut other) = (database.at_outsider(), database.at_follower());
+fn tracked_keys_are_invalidated(members: &Members) {
+    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
     redis.call("HELLO 3");
     assert_eq!(redis.call("CLIENT TRACKING ON;GET {a}price"), "+OK _");
     assert_eq!(other.call("SET {a}price 7"), "+OK");
@@ -253,12 +243,11 @@ fn tracked_keys_are_invalidated(database: &Database) {
     assert_eq!(redis.call("GET {a}price"), "$1 7");
 }
 
-fn each_notification_arrives_once(database: &Database) {
-    let mut subscriber = database.at_outsider();
-    assert!(subscriber.call(&format!("SUBSCRIBE __keyevent@{}__:append", database.number)).ends_with(":1"));
+fn each_notification_arrives_once(members: &Members) {
+    let mut subscriber = members.at_outsider();
+    assert!(subscriber.call("SUBSCRIBE __keyevent@0__:append").ends_with(":1"));
     let keys = ["{a}x", "{a}y", "{a}z"];
-    for (mut redis, key) in
-        [database.at_outsider(), database.at_follower(), database.at_outsider()].into_iter().zip(keys)
+    for (mut redis, key) in [members.at_outsider(), members.at_follower(), members.at_outsider()].into_iter().zip(keys)
     {
         assert_eq!(redis.call(&format!("APPEND {key} v")), ":1");
     }
@@ -268,9 +257,9 @@ fn each_notification_arrives_once(database: &Database) {
     }
 }
 
-fn fill_tokens_are_shared(database: &Database) {
-    let [mut redis, mut waiter] = [(); 2].map(|()| database.at_outsider());
-    let mut other = database.at_follower();
+fn fill_tokens_are_shared(members: &Members) {
+    let [mut redis, mut waiter] = [(); 2].map(|()| members.at_outsider());
+    let mut other = members.at_follower();
     let take_token = |redis: &mut Redis| {
         let reply = redis.call("FILL.GET {a}page 600000 0");
         assert!(reply.starts_with("*2 $-1 "), "{reply}");
@@ -287,19 +276,19 @@ fn fill_tokens_are_shared(database: &Database) {
     assert_eq!(waiter.reply(), "*2 $5 fresh $-1");
 }
 
-/// Publishes the number of the database to the topic `orders`.
-fn a_transaction_reaches_all_stores(database: &Database, round: &str) {
-    let (mut redis, number) = (database.at_outsider(), database.number);
+/// Publishes the name of the round to the topic `orders`.
+fn a_transaction_reaches_all_stores(members: &Members, round: &str) {
+    let mut redis = members.at_outsider();
     let order = |state: &str| {
         format!(
-            "MULTI;TXN.ONCE {round}-{number} 600;SET {{a}}order {state};SET {{b}}order {state};\
-             KV.PUT order {state};MQ.PRODUCE orders k {number};EXEC"
+            "MULTI;TXN.ONCE {round} 600;SET {{a}}order {state};SET {{b}}order {state};\
+             KV.PUT order {state};MQ.PRODUCE orders k {round};EXEC"
         )
     };
     let replies = redis.call(&order("paid"));
     assert!(replies.contains("+QUEUED *5 +OK +OK +OK :"), "{replies}");
     assert!(redis.call(&order("again")).ends_with("+QUEUED *-1"));
-    assert_eq!(database.at_follower().call("GET {a}order;GET {b}order;KV.GET order"), "$4 paid $4 paid $4 paid");
+    assert_eq!(members.at_follower().call("GET {a}order;GET {b}order;KV.GET order"), "$4 paid $4 paid $4 paid");
 }
 
 fn a_cluster_client_is_redirected(cluster: &Cluster, roles: &Roles) {
@@ -309,53 +298,53 @@ fn a_cluster_client_is_redirected(cluster: &Cluster, roles: &Roles) {
     assert_eq!(call(roles.leader), "$4 paid");
 }
 
-/// Needs what [`serve_every_kind_of_client`] has left in database 8.
+/// Needs what [`serve_every_kind_of_client`] has left in the cache.
 fn a_backup_restores_onto_fewer_members(mut old: Cluster) {
     let file = old.dir().join("backup");
-    let size = select(&old.redis_addrs()[0], 8).call("DBSIZE");
+    let size = Redis::connect(&old.redis_addrs()[0]).call("DBSIZE");
     triune(&[&"backup", &file, &"--endpoints", &old.endpoints()[0]]).unwrap();
     old.check_disks();
     old.kill_all();
 
     let new = Cluster::restore(&file, 2, &FLAGS);
     for addr in new.redis_addrs() {
-        let mut redis = select(&addr, 8);
+        let mut redis = Redis::connect(&addr);
         assert_eq!(redis.call("DBSIZE"), size);
         for key in (0..100).map(|n| format!("key:{n}")) {
             assert_eq!(redis.call(&format!("GET {key}")), format!("${} {key}", key.len()));
         }
     }
-    let mut redis = select(&new.redis_addrs()[1], 8);
+    let mut redis = Redis::connect(&new.redis_addrs()[1]);
     assert_eq!(redis.call("MULTI;INCR {a}n;INCR {b}n;EXEC;FCALL f 1 {a}sum"), "+OK +QUEUED +QUEUED *2 :51 :51 :7");
 }
 
-/// Runs `change` while each of these members has a writer in both classes, a subscriber, and a blocked client.
+/// Runs `change` while each of these members has a writer, a subscriber, and a blocked client.
 fn under_load(addrs: &[&str], change: impl FnOnce()) {
-    let mut redis = select(addrs[0], 8);
+    let mut redis = Redis::connect(addrs[0]);
     assert_eq!(redis.call("FLUSHALL"), "+OK");
     let mut subscribers = Vec::from_iter(addrs.iter().map(|addr| Redis::connect(addr)));
     for subscriber in &mut subscribers {
-        assert!(subscriber.call("SUBSCRIBE __keyevent@8__:incrby news").ends_with(":1"));
+        assert!(subscriber.call("SUBSCRIBE __keyevent@0__:incrby news").ends_with(":1"));
         assert!(subscriber.reply().ends_with(":2"));
     }
-    let mut workers = Vec::from_iter(addrs.iter().map(|addr| select(addr, 8)));
+    let mut workers = Vec::from_iter(addrs.iter().map(|addr| Redis::connect(addr)));
     for (worker, addr) in workers.iter_mut().zip(addrs) {
         worker.send("BLPOP jobs 0\r\n");
         Redis::connect(addr).await_blocked(1);
     }
 
-    let writers = Vec::from_iter(addrs.iter().flat_map(|addr| [0, 8].map(|database| Writer::new(addr, database))));
+    let writers = Vec::from_iter(addrs.iter().map(|addr| Writer::new(addr)));
     write_during(&writers, change);
 
     assert!(redis.call(&format!("RPUSH jobs{}", " job".repeat(addrs.len()))).starts_with(':'));
     for worker in &mut workers {
         assert_eq!(worker.reply(), "*2 $4 jobs $3 job");
     }
-    let durable_writes: u64 = writers.iter().filter(|it| it.database == 8).map(Writer::count).sum();
+    let writes: u64 = writers.iter().map(Writer::count).sum();
     for subscriber in &mut subscribers {
-        for n in 0..durable_writes {
+        for n in 0..writes {
             let message = subscriber.reply();
-            assert!(message.contains("incrby"), "notification {n} of {durable_writes}: {message}");
+            assert!(message.contains("incrby"), "notification {n} of {writes}: {message}");
         }
     }
     assert_eq!(redis.call("PUBLISH news end"), format!(":{}", addrs.len()));
@@ -385,13 +374,12 @@ fn write_during(writers: &[Writer<'_>], change: impl FnOnce()) {
 /// A client that increments a key of its own. Each reply shows that no write was lost or repeated.
 struct Writer<'a> {
     addr: &'a str,
-    database: u8,
     count: AtomicU64,
 }
 
 impl<'a> Writer<'a> {
-    const fn new(addr: &'a str, database: u8) -> Self {
-        Self { addr, database, count: AtomicU64::new(0) }
+    const fn new(addr: &'a str) -> Self {
+        Self { addr, count: AtomicU64::new(0) }
     }
 
     fn count(&self) -> u64 {
@@ -399,10 +387,10 @@ impl<'a> Writer<'a> {
     }
 
     fn run(&self, is_stopped: &AtomicBool) {
-        let Self { addr, database, .. } = *self;
-        let mut redis = select(addr, database);
+        let addr = self.addr;
+        let mut redis = Redis::connect(addr);
         while !is_stopped.load(Ordering::Relaxed) {
-            assert_eq!(redis.call(&format!("INCR {addr}")), format!(":{}", self.count() + 1), "{addr}, db {database}");
+            assert_eq!(redis.call(&format!("INCR {addr}")), format!(":{}", self.count() + 1), "{addr}");
             self.count.fetch_add(1, Ordering::Relaxed);
         }
     }

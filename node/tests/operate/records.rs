@@ -153,10 +153,10 @@ fn records_have_users_and_outcomes_but_no_value_or_password() {
 }
 
 #[test]
-fn commits_and_durable_cache_hits_are_counted() {
+fn commits_and_cache_hits_are_counted() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    redis.call("SELECT 8;SET key 1;GET key;GET key;GET missing");
+    redis.call("SET key 1;GET key;GET key;GET missing");
     assert!(redis.call("MULTI;KV.PUT row 1;MQ.PRODUCE orders 1 new;EXEC").contains("*2"));
     assert!(redis.call("MULTI;KV.CHECK row MOD 99;KV.PUT row 2;EXEC").ends_with("*-1"));
     assert!(redis.call("MULTI;MQ.PRODUCE orders 1 new PARTITION 99;EXEC").contains("-EXECABORT"));
@@ -190,7 +190,7 @@ fn a_slow_transaction_shows_its_first_key_in_any_store() {
         ("MQ.PRODUCE orders 2 paid;SET order:2 paid", "orders"),
         ("TXN.ONCE third 60000;SET order:3 paid", "order:3"),
     ] {
-        redis.call(&format!("SELECT 8;MULTI;{commands};EXEC"));
+        redis.call(&format!("MULTI;{commands};EXEC"));
         until(name, || find(&json(&cluster, 0, "slow")["requests"], &[("operation", "exec"), ("name", name)]));
     }
 }

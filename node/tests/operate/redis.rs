@@ -1,9 +1,10 @@
-//! The Redis ports on real processes: reported cases, bad input, limits, and changes of owner.
+//! The Redis ports on real processes: reported cases, bad input, limits, and changes of leader.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
+use triune_cache::DATABASES;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
 
@@ -66,23 +67,21 @@ impl Redis {
     }
 }
 
-/// Databases 0 to 7 are in memory, and 8 to 15 are durable.
-pub const BOTH_CLASSES: &str = "--cache-memory-databases=0-7";
-
-/// A single member has no elections, so it keeps its values however busy the machine is. It has [`BOTH_CLASSES`],
-/// unless `flags` say otherwise.
+/// A single member has no elections, however busy the machine is.
 pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    [BOTH_CLASSES].iter().chain(flags).for_each(|flag| cluster.flag(flag));
+    for flag in flags {
+        cluster.flag(flag);
+    }
     cluster.start_by(0, &[]);
     cluster.launch(0);
     let addr = cluster.redis_addrs().swap_remove(0);
     (cluster, addr)
 }
 
-pub fn owner(cluster: &Cluster) -> usize {
-    let is_owner = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
-    until("there is an owner", || cluster.redis_addrs().iter().position(is_owner))
+pub fn leader(cluster: &Cluster) -> usize {
+    let is_leader = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
+    until("there is a leader", || cluster.redis_addrs().iter().position(is_leader))
 }
 
 fn set(addr: &str, value: &str) {
@@ -90,8 +89,8 @@ fn set(addr: &str, value: &str) {
 }
 
 #[test]
-fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
-    let (_cluster, addr) = one_member(&["--cache-memory-databases=8-15"]);
+fn cases_that_broke_other_servers_get_the_replies_of_redis() {
+    let (_cluster, addr) = one_member(&[]);
     let aborted = "+OK -ERR wrong number of arguments for 'set' command +QUEUED \
                    -EXECABORT Transaction discarded because of previous errors. $-1";
     let cases = [
@@ -111,45 +110,38 @@ fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
         (2, "WATCH a;MULTI;PUBLISH none x;INCR a;EXEC", "+OK +OK +QUEUED +QUEUED *2 :0 :1"),
         (2, "MULTI;INCR a;FLUSHALL;INCR a;EXEC", "+OK +QUEUED +QUEUED +QUEUED *3 :1 +OK :1"),
     ];
-    for (db, (protocol, commands, replies)) in [0, 9].into_iter().flat_map(|db| cases.map(|case| (db, case))) {
+    for (protocol, commands, replies) in cases {
         let mut redis = Redis::connect(&addr);
-        redis.call(&format!("HELLO {protocol};FLUSHALL;SELECT {db}"));
-        assert_eq!(redis.call(commands), replies, "{commands} in database {db}");
+        redis.call(&format!("HELLO {protocol};FLUSHALL"));
+        assert_eq!(redis.call(commands), replies, "{commands}");
     }
 }
 
 #[test]
 fn blocked_pops_are_served_in_order_and_not_after_a_disconnect() {
     let (_cluster, addr) = one_member(&[]);
-    for select in ["SELECT 0", "SELECT 8"] {
-        let [mut pusher, mut gone, mut first, mut second] = [&addr; 4].map(|addr| Redis::connect(addr));
-        for (index, waiter) in [&mut gone, &mut first, &mut second].into_iter().enumerate() {
-            waiter.call(select);
-            waiter.send("BLPOP q 0\r\n");
-            pusher.await_blocked(index + 1);
-        }
-        drop(gone);
-        pusher.await_blocked(2);
-        assert_eq!(pusher.call(&format!("{select};RPUSH q a b")), "+OK :2");
-        assert_eq!([first.reply(), second.reply()], ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
+    let [mut pusher, mut gone, mut first, mut second] = [&addr; 4].map(|addr| Redis::connect(addr));
+    for (index, waiter) in [&mut gone, &mut first, &mut second].into_iter().enumerate() {
+        waiter.send("BLPOP q 0\r\n");
+        pusher.await_blocked(index + 1);
     }
+    drop(gone);
+    pusher.await_blocked(2);
+    assert_eq!(pusher.call("RPUSH q a b"), ":2");
+    assert_eq!([first.reply(), second.reply()], ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
 }
 
 #[test]
 fn a_blocked_move_touches_a_watched_key_only_when_it_is_served() {
     let (_cluster, addr) = one_member(&[]);
-    for select in ["SELECT 0", "SELECT 8"] {
-        let [mut mover, mut watcher] = [&addr; 2].map(|addr| Redis::connect(addr));
-        mover.call(select);
-        mover.send("BRPOPLPUSH from to 0\r\n");
-        watcher.call(select);
-        watcher.await_blocked(1);
-        assert_eq!(watcher.call("WATCH to;MULTI;EXISTS k;EXEC"), "+OK +OK +QUEUED *1 :0");
+    let [mut mover, mut watcher] = [&addr; 2].map(|addr| Redis::connect(addr));
+    mover.send("BRPOPLPUSH from to 0\r\n");
+    watcher.await_blocked(1);
+    assert_eq!(watcher.call("WATCH to;MULTI;EXISTS k;EXEC"), "+OK +OK +QUEUED *1 :0");
 
-        assert_eq!(watcher.call("WATCH to;LPUSH from a"), "+OK :1");
-        assert_eq!(mover.reply(), "$1 a");
-        assert_eq!(watcher.call("MULTI;EXISTS k;EXEC"), "+OK +QUEUED *-1");
-    }
+    assert_eq!(watcher.call("WATCH to;LPUSH from a"), "+OK :1");
+    assert_eq!(mover.reply(), "$1 a");
+    assert_eq!(watcher.call("MULTI;EXISTS k;EXEC"), "+OK +QUEUED *-1");
 }
 
 #[test]
@@ -195,12 +187,10 @@ fn a_limit_rejects_the_excess_and_keeps_the_connection() {
         one_member(&["--maxmemory=1000000", "--redis-connections-max=1", "--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
-    for db in [0, 8] {
-        redis.call(&format!("SELECT {db};SETRANGE a 600000 x;SETRANGE b 600000 x"));
-        assert!(redis.call("SET c 1").starts_with("-OOM"));
-        assert!(redis.call("MULTI;SET c 1;EXEC").contains("-EXECABORT Transaction discarded because of: OOM"));
-        assert_eq!(redis.call("DEL a;SET c 1"), ":1 +OK");
-    }
+    redis.call("SETRANGE a 600000 x;SETRANGE b 600000 x");
+    assert!(redis.call("SET c 1").starts_with("-OOM"));
+    assert!(redis.call("MULTI;SET c 1;EXEC").contains("-EXECABORT Transaction discarded because of: OOM"));
+    assert_eq!(redis.call("DEL a;SET c 1"), ":1 +OK");
     assert_eq!(redis.call("CONFIG SET maxmemory 1gb"), "+OK");
     let value = "x".repeat(2 << 20);
     redis.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nc\r\n${}\r\n{value}\r\n", value.len()));
@@ -261,25 +251,25 @@ fn the_metrics_count_what_clients_did() {
 }
 
 #[test]
-fn the_nospace_alarm_rejects_only_what_adds_durable_data() {
+fn the_nospace_alarm_rejects_only_what_adds_data() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    redis.call("SELECT 8;SET a 1");
+    redis.call("SET a 1");
     runtime().block_on(async {
         let activate_nospace = AlarmRequest { action: 1, member_id: 1, alarm: 1 };
         MaintenanceClient::new(channel(&cluster.endpoints()[0])).alarm(activate_nospace).await.unwrap();
     });
     assert!(redis.call("SET a 2").starts_with("-MISCONF"));
     assert!(redis.call("GET a;DEL b;SET a 2").starts_with("$1 1 :0 -MISCONF"));
-    assert_eq!(redis.call("GET a;DEL a;SELECT 0;SET a 2"), "$1 1 :1 +OK +OK");
+    assert_eq!(redis.call("GET a;DEL a"), "$1 1 :1");
 }
 
 #[test]
 #[ignore = "waits for elections; the gate runs it"]
-fn a_paused_owner_never_returns_its_old_value_in_any_protocol() {
+fn a_paused_leader_never_returns_its_old_value_in_any_protocol() {
     for protocol in ["raft", "paxos", "zab"] {
-        let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol, BOTH_CLASSES]);
-        let (addrs, old) = (cluster.redis_addrs(), owner(&cluster));
+        let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+        let (addrs, old) = (cluster.redis_addrs(), leader(&cluster));
         set(&addrs[old], "old");
         let mut reader = Redis::connect(&addrs[old]);
         cluster.pause(old);
@@ -294,8 +284,8 @@ fn a_paused_owner_never_returns_its_old_value_in_any_protocol() {
 #[test]
 #[ignore = "waits for elections; the gate runs it"]
 fn the_cache_serves_again_after_a_failed_leadership_transfer() {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
-    let (endpoints, leader) = (cluster.endpoints(), owner(&cluster));
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let (endpoints, leader) = (cluster.endpoints(), leader(&cluster));
     let target = (leader + 1) % 3;
     set(&cluster.redis_addrs()[leader], "kept");
     runtime().block_on(async {
@@ -312,12 +302,18 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
 
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
-fn a_durable_command_that_runs_for_seconds_causes_no_election() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES, "--cache-work-max=1000000000"]);
-    let mut redis = Redis::connect(&cluster.redis_addrs()[owner(&cluster)]);
+fn a_command_that_runs_for_seconds_causes_no_election() {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--cache-work-max=1000000000"]);
+    let mut redis = Redis::connect(&cluster.redis_addrs()[leader(&cluster)]);
     // One `LCS` of this string costs more than a turn's budget, so the member moves it to another thread. A shorter
     // one would run within a turn, which takes 20 ms when optimised, but can outlast the election timeout when not.
-    redis.call("SET witness 1;SELECT 8;SETRANGE a 2499 x");
+    redis.call("SETRANGE a 2499 x");
+    let term = || {
+        let status =
+            async { MaintenanceClient::new(channel(&cluster.endpoints()[0])).status(StatusRequest::default()).await };
+        runtime().block_on(status).unwrap().into_inner().raft_term
+    };
+    let first_term = term();
     let mut count = 1;
     let mut took = Duration::ZERO;
     while took < Duration::from_millis(2500) {
@@ -327,25 +323,25 @@ fn a_durable_command_that_runs_for_seconds_causes_no_election() {
         took = started.elapsed();
         count += count / 2 + 1;
     }
-    assert_eq!(redis.call("SELECT 0;GET witness"), "+OK $1 1", "an election empties database 0");
+    assert_eq!(term(), first_term);
 }
 
 #[test]
-fn what_long_durable_commands_did_survives_a_restart() {
+fn what_long_commands_did_survives_a_restart() {
     let (mut cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    redis.call(&format!("SELECT 8;RPUSH a{}", format!(" {}", "x".repeat(600)).repeat(100)));
+    redis.call(&format!("RPUSH a{}", format!(" {}", "x".repeat(600)).repeat(100)));
     let commands = format!("SORT a BY none STORE b{};COPY b c;DEL b;RPUSH c y;LPOS c y", " GET #".repeat(40));
     assert_eq!(redis.call(&commands), ":4000 :1 :1 :4001 :4000");
     cluster.terminate(0);
     until("the member has stopped", || cluster.exited(0));
     cluster.launch(0);
-    assert_eq!(Redis::connect(&addr).call("SELECT 8;EXISTS b;LPOS c y"), "+OK :0 :4000");
+    assert_eq!(Redis::connect(&addr).call("EXISTS b;LPOS c y"), ":0 :4000");
 }
 
 #[test]
-fn by_default_database_0_is_durable_and_has_what_job_queues_use() {
-    let (mut cluster, addr) = one_member(&["--cache-memory-databases=", "--notify-keyspace-events=El"]);
+fn what_job_queues_use_works_and_survives_a_crash() {
+    let (mut cluster, addr) = one_member(&["--notify-keyspace-events=El"]);
     // The slots stay in group 0, so the keys need no hash tags.
     cluster.add_data_groups(1);
     let [mut redis, mut worker, mut subscriber, mut tracking] = [&addr; 4].map(|addr| Redis::connect(addr));
@@ -368,35 +364,13 @@ fn by_default_database_0_is_durable_and_has_what_job_queues_use() {
     cluster.launch(0);
     assert_eq!(Redis::connect(&addr).call("SET lock y NX;LLEN active;XLEN events;DBSIZE"), "$-1 :1 :1 :5");
     assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a;FLUSHALL;FCALL f 0"), "$1 1 +OK :1");
-    assert!(!cluster.log_text(0).contains("are lost"));
-}
-
-#[test]
-fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
-    let (mut cluster, addr) = one_member(&["--cache-memory-databases=none"]);
-    assert_eq!(Redis::connect(&addr).call("SET k kept"), "+OK");
-    cluster.flag("--cache-memory-databases=0-1");
-    for is_lost in [false, true] {
-        cluster.kill(0);
-        cluster.launch(0);
-        // Durable databases are served before the change, and a key would keep database 1 durable.
-        let mut redis = Redis::connect(&addr);
-        until("the class changes", || redis.call("CONFIG GET cache-memory-databases").ends_with("$1 1").then_some(()));
-        assert_eq!(redis.call("GET k;SELECT 1;SET k x GET"), "$4 kept +OK $-1");
-        until("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
-        let line = format!("\ntriune_cache_memory_losses_total {}\n", u8::from(is_lost));
-        let page = || runtime().block_on(crate::maintenance::http_get(&cluster.endpoints()[0], "/metrics"));
-        until(&line, || page().contains(&line).then_some(()));
-        assert_eq!(cluster.log_text(0).contains("cache databases 1 in group 0 are lost"), is_lost);
-    }
 }
 
 #[test]
 fn a_long_write_is_rejected_and_a_long_read_lets_writes_through() {
     let (_cluster, addr) = one_member(&[]);
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
-    other.call("SELECT 8");
-    redis.call("SELECT 8;SETRANGE text 1999 x");
+    redis.call("SETRANGE text 1999 x");
     (0..4).for_each(|_| drop(redis.call(&format!("RPUSH words{}", " word".repeat(5_000)))));
     let rejected = redis.call(&format!("MULTI;SET first 1;{}EXEC", "SORT words ALPHA STORE out;".repeat(1_500)));
     assert!(rejected.ends_with("raise --cache-work-max"));
@@ -415,8 +389,8 @@ fn a_long_write_is_rejected_and_a_long_read_lets_writes_through() {
 #[test]
 fn a_policy_that_is_set_at_a_follower_makes_the_leader_evict() {
     let cluster = Cluster::start(Server::Triune { disk: "real" });
-    let mut redis = Redis::connect(&cluster.redis_addrs()[(owner(&cluster) + 1) % 3]);
-    assert_eq!(redis.call("SELECT 8;CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru"), "+OK +OK");
+    let mut redis = Redis::connect(&cluster.redis_addrs()[(leader(&cluster) + 1) % 3]);
+    assert_eq!(redis.call("CONFIG SET maxmemory 4mb maxmemory-policy allkeys-lru"), "+OK");
     for key in 0..10 {
         until("the write is accepted", || {
             (redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").then_some(())
@@ -426,30 +400,51 @@ fn a_policy_that_is_set_at_a_follower_makes_the_leader_evict() {
 }
 
 #[test]
-fn info_and_config_describe_the_selected_database() {
+fn info_and_config_are_the_same_in_every_database() {
     let (_cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    assert_eq!(redis.call("DBSIZE;CONFIG SET maxmemory-policy allkeys-lru"), ":0 +OK");
+    assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(" noeviction"));
+    assert_eq!(redis.call("CONFIG SET maxmemory-policy allkeys-lru"), "+OK");
     assert!(redis.call("CONFIG GET cache-request-size-max").ends_with(" 67108864"));
-    for (db, policy, appendonly, aof) in [(0, "allkeys-lru", "no", 0), (8, "noeviction", "yes", 1)] {
+    for db in 0..DATABASES {
         let info = redis.call(&format!("SELECT {db};INFO"));
-        assert!(info.contains(&format!("maxmemory_policy:{policy}")), "{info}");
-        assert!(info.contains(&format!("aof_enabled:{aof}")), "{info}");
-        assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(policy), "database {db}");
-        assert!(redis.call("CONFIG GET appendonly").ends_with(appendonly), "database {db}");
+        assert!(info.contains("maxmemory_policy:allkeys-lru") && info.contains("aof_enabled:1"), "{info}");
+        assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(" allkeys-lru"), "database {db}");
+        assert!(redis.call("CONFIG GET appendonly").ends_with(" yes"), "database {db}");
     }
 }
 
 #[test]
-fn the_durable_databases_evict_by_their_own_policy() {
-    for (flag, evicts) in [("--cache-durable-policy=allkeys-lru", true), ("--maxmemory-policy=allkeys-lru", false)] {
+fn the_policy_decides_whether_a_full_cache_evicts_or_rejects() {
+    for (flag, evicts) in [("--maxmemory-policy=allkeys-lru", true), ("--maxmemory-policy=noeviction", false)] {
         let (_cluster, addr) = one_member(&["--maxmemory=4MiB", flag]);
         let mut redis = Redis::connect(&addr);
-        redis.call("SELECT 8");
         let info = redis.call("INFO memory");
         assert_eq!(info.contains("maxmemory_policy:allkeys-lru"), evicts, "{info}");
         let accepted = (0..10).filter(|key| redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").count();
         assert_eq!(accepted, if evicts { 10 } else { 5 });
         until("keys are evicted", || (redis.call("DBSIZE") == if evicts { ":4" } else { ":5" }).then_some(()));
     }
+}
+
+#[test]
+fn config_set_replaces_the_policy_of_the_command_line() {
+    let (_cluster, addr) = one_member(&["--maxmemory=8MiB", "--maxmemory-policy=allkeys-lru"]);
+    let mut redis = Redis::connect(&addr);
+    let value = "x".repeat(50_000);
+    let set = |redis: &mut Redis, key: u32| redis.call(&format!("SET {key} {value}"));
+    assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(" allkeys-lru"));
+    // That is 25 MB.
+    for key in 0..500 {
+        assert_eq!(set(&mut redis, key), "+OK", "key {key}");
+    }
+    let keys_max = (8 << 20) / value.len();
+    until("keys are evicted", || (redis.call("DBSIZE")[1..].parse::<usize>().unwrap() <= keys_max).then_some(()));
+
+    assert_eq!(redis.call("CONFIG SET maxmemory-policy noeviction"), "+OK");
+    assert!(redis.call("CONFIG GET maxmemory-policy").ends_with(" noeviction"));
+    assert!((500..1_000).any(|key| set(&mut redis, key).starts_with("-OOM")));
+
+    assert_eq!(redis.call("CONFIG SET maxmemory-policy allkeys-lru"), "+OK");
+    until("a write evicts again", || (set(&mut redis, 1_000) == "+OK").then_some(()));
 }

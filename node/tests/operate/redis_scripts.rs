@@ -8,7 +8,7 @@ use triune_kv::pb::etcdserverpb::PutRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::harness::{Cluster, Server, until};
-use crate::redis::{BOTH_CLASSES, Redis, one_member, owner};
+use crate::redis::{Redis, leader, one_member};
 use crate::slots::run;
 use crate::{channel, runtime};
 
@@ -17,13 +17,13 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
     let (_cluster, addr) = one_member(&[]);
     let script = "local n = redis.call('get', 'k') for _ = 1, 1e6 do end return redis.call('set', 'k', n + 1000000)";
     let (mut redis, is_done) = (Redis::connect(&addr), AtomicBool::new(false));
-    redis.call("SELECT 9;SET k 0");
+    redis.call("SET k 0");
     let increments: usize = thread::scope(|scope| {
         let write = || {
             let mut redis = Redis::connect(&addr);
             (0..100_000)
                 .take_while(|_| !is_done.load(Ordering::Relaxed))
-                .filter(|_| redis.call("SELECT 9;INCR k").contains(':'))
+                .filter(|_| redis.call("INCR k").contains(':'))
                 .count()
         };
         let writers = [scope.spawn(write), scope.spawn(write)];
@@ -38,7 +38,7 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
 
 #[test]
 fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
-    let (_cluster, addr) = one_member(&["--cache-memory-databases=none", "--etcd-request-size-max=1KiB"]);
+    let (_cluster, addr) = one_member(&["--etcd-request-size-max=1KiB"]);
     let mut redis = Redis::connect(&addr);
     for keys in [100, 30_000] {
         let reads = format!("for i = 1, {keys} do redis.call('exists', string.format('%050d', i)) end");
@@ -49,7 +49,7 @@ fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
 
 #[test]
 fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
-    let (cluster, addr) = one_member(&["--cache-memory-databases=none", "--cache-request-size-max=2MiB"]);
+    let (cluster, addr) = one_member(&["--cache-request-size-max=2MiB"]);
     let mut redis = Redis::connect(&addr);
     let loaded = redis.call("SCRIPT LOAD \"return redis.call('append', 'k', ('x'):rep(1024):rep(ARGV[1]))\"");
     let sha = loaded.strip_prefix("$40 ").unwrap();
@@ -66,12 +66,11 @@ fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_restart() {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
-    let (leader, addrs) = (owner(&cluster), cluster.redis_addrs());
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    let (leader, addrs) = (leader(&cluster), cluster.redis_addrs());
     let (mut looping, mut other) = (Redis::connect(&addrs[leader]), Redis::connect(&addrs[(leader + 1) % 3]));
-    assert_eq!(other.call(&format!("FUNCTION LOAD \"{LIBRARY}\";FCALL f 0;SELECT 9")), "$3 lib :1 +OK");
+    assert_eq!(other.call(&format!("FUNCTION LOAD \"{LIBRARY}\";FCALL f 0")), "$3 lib :1");
 
-    looping.call("SELECT 9");
     looping.send("EVAL \"redis.call('incr', 'k') while true do end\" 0\r\n");
     until("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
     runtime().block_on(async {
@@ -80,22 +79,22 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
     });
     assert_eq!(other.call("SCRIPT KILL"), "+OK");
     assert!(looping.reply().contains("killed by user"));
-    assert_eq!(looping.call("FCALL f 0;SELECT 0;FCALL f 0"), ":1 +OK :2", "an election empties database 0");
+    assert_eq!(looping.call("FCALL f 0"), ":2", "the killed script has written nothing");
 
     cluster.kill(leader);
     assert_eq!(
-        until("a new owner serves", || Some(other.call("FCALL f 0")).filter(|reply| !reply.starts_with('-'))),
-        ":2"
+        until("a new leader serves", || Some(other.call("FCALL f 0")).filter(|reply| !reply.starts_with('-'))),
+        ":3"
     );
     cluster.kill_all();
     (0..3).for_each(|member| cluster.launch(member));
-    assert_eq!(Redis::connect(&addrs[leader]).call("FCALL f 0;SELECT 9;FCALL f 0"), ":1 +OK :3");
+    assert_eq!(Redis::connect(&addrs[leader]).call("FCALL f 0"), ":4");
 }
 
 #[test]
 #[ignore = "it waits for the timeout of a write; the gate runs it"]
 fn a_write_that_a_script_has_held_for_long_runs_only_if_its_client_still_waits() {
-    let (cluster, addr) = one_member(&["--cache-memory-databases=none"]);
+    let (cluster, addr) = one_member(&[]);
     let [mut looping, mut early, mut late, mut other] = [(); 4].map(|()| Redis::connect(&addr));
     assert_eq!(other.call("CONFIG SET busy-reply-threshold 60000;SET k 0"), "+OK +OK");
     // A first attempt may not do this much work, so only the second reaches the loop.
@@ -122,11 +121,9 @@ fn functions_stay_in_their_group_and_lose_nothing_while_their_slot_moves() {
     let mut redis = Redis::connect(&addr);
     cluster.divide_slots_among_three_groups();
     redis.call(&format!("FUNCTION LOAD \"{LIBRARY}\""));
-    for db in [0, 9] {
-        for command in ["'get', 'b'", "'sort', 'k', 'by', '*', 'store', 'k'"] {
-            let reply = redis.call(&format!("SELECT {db};EVAL \"redis.call('dbsize') redis.call({command})\" 1 k"));
-            assert!(reply.starts_with("+OK -CROSSSLOT"), "{reply}");
-        }
+    for command in ["'get', 'b'", "'sort', 'k', 'by', '*', 'store', 'k'"] {
+        let reply = redis.call(&format!("EVAL \"redis.call('dbsize') redis.call({command})\" 1 k"));
+        assert!(reply.starts_with("-CROSSSLOT"), "{reply}");
     }
     let is_done = AtomicBool::new(false);
     let count = |db| {

@@ -6,14 +6,13 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use crate::harness::{Cluster, Server, TIMEOUT, until};
-use crate::redis::{BOTH_CLASSES, Redis, owner};
-
-/// A database of each class.
-const SELECTS: [&str; 2] = ["SELECT 0", "SELECT 8"];
+use crate::redis::{Redis, leader};
 
 fn one_member(workers: &str, flags: &[&'static str]) -> (Cluster, String) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    [BOTH_CLASSES].iter().chain(flags).for_each(|flag| cluster.flag(flag));
+    for flag in flags {
+        cluster.flag(flag);
+    }
     cluster.env(0, "TOKIO_WORKER_THREADS", workers);
     cluster.start_by(0, &[]);
     cluster.launch(0);
@@ -30,7 +29,7 @@ fn open(addr: &str) -> TcpStream {
 
 /// Sends all commands before it reads their replies.
 ///
-/// It ends with `QUIT`. A half-close that a busy server sees late counts as a timeout, and cancels a durable command.
+/// It ends with `QUIT`. A half-close that a busy server sees late counts as a timeout, and cancels a command.
 fn exchange(addr: &str, commands: &str) -> String {
     let mut stream = open(addr);
     stream.write_all(format!("{commands}QUIT\r\n").as_bytes()).unwrap();
@@ -56,7 +55,9 @@ fn bytes_written_by_the_cache_thread(cluster: &Cluster) -> u64 {
 fn the_cache_thread_writes_to_sockets_only_if_there_is_a_single_worker() {
     for (workers, writes) in [("1", true), ("2", false)] {
         let (cluster, addr) = one_member(workers, &[]);
-        assert!(Redis::connect(&addr).call("SETRANGE big 3999999 x;GET big").len() > 4_000_000);
+        let mut redis = Redis::connect(&addr);
+        redis.call("SETRANGE big 3999999 x");
+        assert!(redis.call("GET big").len() > 4_000_000);
         assert_eq!(bytes_written_by_the_cache_thread(&cluster) > 1_000_000, writes, "{workers} workers");
     }
 }
@@ -76,11 +77,11 @@ fn concurrent_pipelines_get_all_their_replies_in_order() {
     Redis::connect(&addr);
     let replies: String = (1..=5_000).map(|count| format!(":{count}\r\n")).collect();
     std::thread::scope(|scope| {
-        for (client, select) in SELECTS.iter().cycle().take(20).enumerate() {
+        for client in 0..20 {
             let (addr, replies) = (&addr, &replies);
             scope.spawn(move || {
-                let commands = format!("{select}\r\n{}", format!("INCR counter{client}\r\n").repeat(5_000));
-                assert!(exchange(addr, &commands) == format!("+OK\r\n{replies}"), "client {client}");
+                let commands = format!("INCR counter{client}\r\n").repeat(5_000);
+                assert!(exchange(addr, &commands) == *replies, "client {client}");
             });
         }
     });
@@ -103,11 +104,9 @@ fn large_values_arrive_intact_in_both_directions() {
     Redis::connect(&addr);
     let value: String = (0..500_000).map(|number| format!("{number:07} ")).collect();
     let bulk = format!("${}\r\n{value}\r\n", value.len());
-    for select in SELECTS {
-        let commands = format!("{select}\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{bulk}{}", "GET k\r\nPING\r\n".repeat(4));
-        let replies = format!("+OK\r\n+OK\r\n{}", format!("{bulk}+PONG\r\n").repeat(4));
-        assert!(exchange(&addr, &commands) == replies, "{select}");
-    }
+    let commands = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{bulk}{}", "GET k\r\nPING\r\n".repeat(4));
+    let replies = format!("+OK\r\n{}", format!("{bulk}+PONG\r\n").repeat(4));
+    assert!(exchange(&addr, &commands) == replies);
 }
 
 #[test]
@@ -134,15 +133,12 @@ fn a_client_that_does_not_read_holds_a_few_counted_replies_until_it_is_killed() 
 #[test]
 fn a_blocked_client_that_disconnects_takes_no_element() {
     let (_cluster, addr) = one_member("3", &[]);
-    for select in SELECTS {
-        let [mut pusher, mut gone] = [&addr; 2].map(|addr| Redis::connect(addr));
-        gone.call(select);
-        gone.send("BLPOP q 0\r\n");
-        pusher.await_blocked(1);
-        drop(gone);
-        pusher.await_blocked(0);
-        assert_eq!(pusher.call(&format!("{select};RPUSH q a;LLEN q")), "+OK :1 :1");
-    }
+    let [mut pusher, mut gone] = [&addr; 2].map(|addr| Redis::connect(addr));
+    gone.send("BLPOP q 0\r\n");
+    pusher.await_blocked(1);
+    drop(gone);
+    pusher.await_blocked(0);
+    assert_eq!(pusher.call("RPUSH q a;LLEN q"), ":1 :1");
 }
 
 #[test]
@@ -182,28 +178,21 @@ fn a_member_stops_although_clients_are_idle_blocked_or_not_reading() {
 #[test]
 fn the_write_of_a_client_that_left_a_paused_member_does_not_run() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    cluster.flag(BOTH_CLASSES);
     (0..3).for_each(|at| cluster.env(at, "TOKIO_WORKER_THREADS", "2"));
     cluster.bootstrap();
-    let paused = (owner(&cluster) + 1) % 3;
+    let paused = (leader(&cluster) + 1) % 3;
     let addr = cluster.redis_addrs().swap_remove(paused);
-    let mut clients = SELECTS.map(|select| {
-        let mut client = Redis::connect(&addr);
-        client.call(select);
-        client
-    });
+    let mut client = Redis::connect(&addr);
 
     cluster.pause(paused);
-    clients.iter_mut().for_each(|client| client.send("SET k late\r\n"));
-    drop(clients);
+    client.send("SET k late\r\n");
+    drop(client);
     // A shorter pause is no stall.
     std::thread::sleep(Duration::from_millis(1_200));
     cluster.resume(paused);
 
     let mut redis = Redis::connect(&addr);
-    until("both clients are gone", || (info(&mut redis, "connected_clients") == 1).then_some(()));
-    for select in SELECTS {
-        // A write follows any earlier one of this member.
-        assert_eq!(redis.call(&format!("{select};SET other 1;GET k")), "+OK +OK $-1");
-    }
+    until("the client is gone", || (info(&mut redis, "connected_clients") == 1).then_some(()));
+    // A write follows any earlier one of this member.
+    assert_eq!(redis.call("SET other 1;GET k"), "+OK $-1");
 }

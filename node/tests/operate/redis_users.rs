@@ -36,7 +36,7 @@ fn a_user_made_with_acl_setuser_has_the_same_permissions_on_the_etcd_port_and_af
         let put =
             |key: &'static str| with(&token, PutRequest { key: key.into(), value: "1".into(), ..Default::default() });
         kv.put(put(".triune/cache/8/a")).await.unwrap();
-        for key in [".triune/cache/8/b", ".triune/cache/0/b", "a"] {
+        for key in [".triune/cache/8/b", "a"] {
             assert_eq!(kv.put(put(key)).await.unwrap_err().code(), Code::PermissionDenied);
         }
         let delete = DeleteRangeRequest { key: ".triune/cache/8/a".into(), ..Default::default() };
@@ -97,4 +97,14 @@ fn with<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse().unwrap());
     request
+}
+
+#[test]
+fn tracking_broadcasts_only_permitted_keys() {
+    let (_cluster, addr) = one_member(&[]);
+    let (mut writer, mut reader) = (Redis::connect(&addr), Redis::connect(&addr));
+    assert_eq!(writer.call("ACL SETUSER app on nopass ~app:* +@all"), "+OK");
+    assert!(reader.call("HELLO 3 AUTH app x;CLIENT TRACKING ON BCAST NOLOOP;SET app:own 1").ends_with("+OK"));
+    assert_eq!(writer.call("MSET secret 1 app:k 1"), "+OK");
+    assert_eq!(reader.call("PING"), ">2 $10 invalidate *1 $5 app:k");
 }

@@ -1,4 +1,4 @@
-//! Slots and the memory class on real processes: `triune slots`, SIGTERM, and changes of membership.
+//! Slots on real processes: `triune slots`, SIGTERM, and changes of membership.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, re
 
 use crate::harness::{Cluster, Server, output, triune, until};
 use crate::monitoring::metric;
-use crate::redis::{BOTH_CLASSES, Redis, one_member};
+use crate::redis::{Redis, leader, one_member};
 use crate::{channel, get, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
@@ -26,14 +26,8 @@ fn stop(cluster: &mut Cluster, member: usize) {
     assert!(until("the member exits", || cluster.exited(member)).success());
 }
 
-fn owner(cluster: &Cluster) -> usize {
-    until("there is an owner", || {
-        (0..3).find(|member| call(cluster, *member, "INFO replication").contains("triune_owner:1"))
-    })
-}
-
 #[test]
-fn both_classes_move_between_groups_and_survive_sigterm() {
+fn keys_move_between_groups_and_survive_a_restart() {
     let (mut cluster, _) = one_member(&["--redis-cluster-database", "8"]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
     assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
@@ -59,14 +53,14 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
     assert_eq!(call(&cluster, 0, "GET a;GET b"), "$1 1 $1 2");
     cluster.kill(0);
     cluster.launch(0);
-    assert_eq!(call(&cluster, 0, "DBSIZE"), ":0");
+    assert_eq!(call(&cluster, 0, "DBSIZE"), ":3");
     assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 3");
 }
 
 #[test]
 fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     let (cluster, _) = one_member(&[]);
-    assert_eq!(call(&cluster, 0, "SELECT 8;SET a 1;SET b 2"), "+OK +OK +OK");
+    assert_eq!(call(&cluster, 0, "SET a 1;SET b 2"), "+OK +OK");
     assert_eq!(run(&cluster, 0, "slots gather").unwrap().trim_end(), "The slots are already in place.");
     let plan = run(&cluster, 0, "slots spread --dry-run").unwrap();
     for part in [
@@ -93,31 +87,31 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     assert_eq!(run(&cluster, 0, "slots list").unwrap(), list);
 
     assert!(run(&cluster, 0, "slots gather").unwrap().contains("The slots have moved."));
-    assert_eq!(call(&cluster, 0, "SELECT 8;MGET a b"), "+OK *2 $1 1 $1 2");
+    assert_eq!(call(&cluster, 0, "MGET a b"), "*2 $1 1 $1 2");
 }
 
 #[test]
 fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
-    let first = owner(&cluster);
+    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let first = leader(&cluster);
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     let script = |key: &str| format!("EVAL \"return redis.call('get', '{key}')\" 1 {{a}}1");
     for member in 0..3 {
-        let harmless = "SET a 1;MGET {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;SELECT 8;MULTI;MSET a 1 b 2;EXEC";
+        let harmless = "SET a 1;MGET {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;MULTI;MSET a 1 b 2;EXEC";
         assert!(!call(&cluster, member, &format!("{harmless};{}", script("{a}2"))).contains("-ERR"));
     }
-    call(&cluster, first, "MGET a b;MULTI;INCR a;EXPIRE b 9;EXEC");
-    call(&cluster, second, "SELECT 8;DEL a b;MULTI;DBSIZE;EXEC");
-    call(&cluster, third, &format!("SELECT 8;{}", script("b")));
+    call(&cluster, first, "MGET a b");
+    call(&cluster, second, "DEL a b;MULTI;DBSIZE;EXEC");
+    call(&cluster, third, &script("b"));
 
-    for (member, expected) in [(first, 2.0), (second, 2.0), (third, 1.0)] {
+    for (member, expected) in [(first, 1.0), (second, 2.0), (third, 1.0)] {
         let endpoint = &cluster.endpoints()[member];
         let counted = || runtime().block_on(metric(endpoint, "triune_redis_cross_slot_requests_total"));
         until("the requests are counted", || (counted() >= Some(expected)).then_some(()));
     }
     let plan = run(&cluster, second, "slots spread --dry-run").unwrap();
     assert!(
-        plan.contains("seen 5 requests that would fail: dbsize, del, mget, multi, scripts with undeclared keys."),
+        plan.contains("seen 4 requests that would fail: dbsize, del, mget, scripts with undeclared keys."),
         "{plan}"
     );
     assert!(plan.contains("the failure of 1 member now, and of 1 afterwards"), "{plan}");
@@ -144,10 +138,10 @@ fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
 fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
     let (cluster, _) = one_member(&["--maxmemory", "3000000"]);
     cluster.add_data_groups(3);
-    assert_eq!(call(&cluster, 0, "SELECT 8;SETRANGE b 2000000 x"), "+OK :2000001");
+    assert_eq!(call(&cluster, 0, "SETRANGE b 2000000 x"), ":2000001");
     run(&cluster, 0, "slots spread").unwrap();
     let put = || {
-        let put = PutRequest { key: ".triune/cache/8/{b}1".into(), ..PutRequest::default() };
+        let put = PutRequest { key: ".triune/cache/0/{b}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
     };
     assert!(until("the slots have spread", || put().err()).message().contains("OOM"));
@@ -155,9 +149,9 @@ fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
     until("the new limit applies", || put().ok());
 }
 
-/// Sets a row, and a key of both classes in each of three groups, if one of the durable keys has the `expected` value.
+/// Sets a row, and a cache key in each of three groups, if the first of them has the `expected` value.
 fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, value: u32) -> Option<bool> {
-    let keys = ["8/a", "8/b", "8/c", "0/a", "0/b", "0/c"].map(|key| format!(".triune/cache/{key}"));
+    let keys = ["a", "b", "c"].map(|key| format!(".triune/cache/0/{key}"));
     let put = |key: String| {
         let put = PutRequest { key: key.into(), value: value.to_string().into(), ..PutRequest::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }
@@ -174,26 +168,25 @@ fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, valu
     response.ok().map(|response| response.get_ref().succeeded)
 }
 
-/// Returns the row, after it has checked that the durable keys agree with it.
+/// Returns the row, after it has checked that the cache keys agree with it.
 fn value_everywhere(cluster: &Cluster, member: usize) -> String {
     let cached = until("the keys are free", || {
-        Some(call(cluster, member, "SELECT 8;GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
+        Some(call(cluster, member, "GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
     });
     let row = runtime().block_on(async { get(&channel(&cluster.endpoints()[member]), "row", false).await });
     let row = String::from_utf8(row.unwrap().unwrap()).unwrap();
-    assert_eq!(cached, format!("+OK{}", format!(" ${} {row}", row.len()).repeat(3)));
+    assert_eq!(cached, vec![format!("${} {row}", row.len()); 3].join(" "));
     row
 }
 
 #[test]
 fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     cluster.add_data_groups(3);
     until("the slots are spread", || run(&cluster, 0, "slots spread").ok());
     until("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
     assert!(!until("member 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
     assert_eq!(value_everywhere(&cluster, 0), "1");
-    assert!(!call(&cluster, 0, "GET a;GET b;GET c").contains("$1 2"));
 
     let (file, is_saved) = (cluster.dir().join("backup"), AtomicBool::new(false));
     std::thread::scope(|scope| {
@@ -216,7 +209,7 @@ fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_
 }
 
 #[test]
-fn the_memory_class_survives_sigterm_during_a_script() {
+fn sigterm_stops_a_member_during_a_script() {
     let (mut cluster, addr) = one_member(&[]);
     let (mut looping, mut other) = (Redis::connect(&addr), Redis::connect(&addr));
     assert_eq!(other.call("SET k kept;CONFIG SET busy-reply-threshold 10"), "+OK +OK");
@@ -229,7 +222,7 @@ fn the_memory_class_survives_sigterm_during_a_script() {
 
 #[test]
 #[ignore = "a busy machine can cause an election; the gate runs it"]
-fn the_memory_class_survives_restarts_and_the_removal_of_its_owner() {
+fn keys_survive_restarts_and_the_removal_of_the_leader() {
     std::thread::scope(|scope| {
         for protocol in ["raft", "paxos", "zab"] {
             scope.spawn(move || restart_and_remove(protocol));
@@ -238,8 +231,8 @@ fn the_memory_class_survives_restarts_and_the_removal_of_its_owner() {
 }
 
 fn restart_and_remove(protocol: &'static str) {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol, BOTH_CLASSES]);
-    let first = owner(&cluster);
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
+    let first = leader(&cluster);
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     let mut sentinel = Redis::connect(&cluster.redis_addrs()[second]);
     sentinel.call("SET k kept;BLPOP none 0.2;SUBSCRIBE +switch-master");
@@ -249,13 +242,11 @@ fn restart_and_remove(protocol: &'static str) {
 
     stop(&mut cluster, second);
     stop(&mut cluster, third);
-    assert!(cluster.data(third).join("cache/memory").exists());
-    // Without the member that has the file, the other two could elect an owner that starts empty.
     [third, first].into_iter().for_each(|member| cluster.launch(member));
     assert_eq!(call(&cluster, first, "GET k"), "$4 kept");
     cluster.launch(second);
 
-    let leaving = owner(&cluster);
+    let leaving = leader(&cluster);
     crate::admin_api::once_voters_are_stable(|| run(&cluster, leaving, &format!("member remove m{leaving}"))).unwrap();
     assert_eq!(call(&cluster, (leaving + 1) % 3, "GET k"), "$4 kept");
 }

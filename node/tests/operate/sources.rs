@@ -6,12 +6,10 @@ use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::command;
 use crate::maintenance::http_get;
 use crate::postgres::Postgres;
-use crate::redis::{Redis, one_member, owner};
+use crate::redis::{Redis, leader, one_member};
 use crate::slots::run;
 use crate::{channel, get, runtime};
 
-/// As in `triune dev`.
-const CLASSES: &str = "--cache-memory-databases=8-15";
 const WAIT: &str = "SOURCE.WAIT shop 60000";
 
 /// Returns a database with the outbox, and the flag that makes it the source `shop`.
@@ -41,8 +39,8 @@ fn push(postgres: &Postgres, value: &str) {
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
     let (postgres, source) = database();
-    let cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &[source, CLASSES]);
-    let follower = (owner(&cluster) + 1) % 3;
+    let cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &[source]);
+    let follower = (leader(&cluster) + 1) % 3;
     let mut redis = connect(&cluster, follower);
     until("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
     cluster.spread_slots();
@@ -76,10 +74,10 @@ fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() {
     let (postgres, source) = database();
-    let (cluster, addr) = one_member(&[source, CLASSES]);
+    let (cluster, addr) = one_member(&[source]);
     let mut redis = Redis::connect(&addr);
     command(&cluster, "topic create orders --partitions 1", "").unwrap();
-    assert_eq!(redis.call("MSET order:1 old kept old;SELECT 8;SET page old;SELECT 0"), "+OK +OK +OK +OK");
+    assert_eq!(redis.call("MSET order:1 old kept old page old"), "+OK");
     // The source is locked out until all three wait, so they are read as one batch.
     let blocked = "REVOKE USAGE ON SCHEMA triune FROM reader";
     postgres.sql(&format!(
@@ -88,14 +86,14 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
         SELECT triune.redis(0, 'RPUSH', 'list', 'before'), triune.put('k', '1');
         BEGIN;
         INSERT INTO orders VALUES (1);
-        SELECT triune.redis(0, 'RPUSH', 'list', 'bad'), triune.redis(0, 'DEL', 'kept'), triune.redis(8, 'SET', 'page', 'new');
+        SELECT triune.redis(0, 'RPUSH', 'list', 'bad'), triune.redis(0, 'DEL', 'kept'), triune.invalidate(0, 'page');
         SELECT triune.publish('orders', 'k', 'v', partition => 7);
         COMMIT;
         SELECT triune.redis(0, 'RPUSH', 'list', 'after'), triune.put('k', '2'), triune.redis(0, 'INCR', 'list');
         SELECT triune.allow('reader', 'source')"
     ));
-    let replies = redis.call(&format!("{WAIT};LRANGE list 0 -1;KV.GET k;MGET order:1 kept;SELECT 8;GET page"));
-    assert_eq!(replies, "+OK *2 $6 before $5 after $1 2 *2 $-1 $3 old +OK $-1");
+    let replies = redis.call(&format!("{WAIT};LRANGE list 0 -1;KV.GET k;MGET order:1 kept page"));
+    assert_eq!(replies, "+OK *2 $6 before $5 after $1 2 *3 $-1 $3 old $-1");
     let rejected = postgres.sql("SELECT count(*), count(DISTINCT txn), min(reason) FROM triune.rejected");
     assert!(rejected.starts_with("6|2|") && rejected.contains("partition"), "{rejected}");
     let failed = postgres.sql("SELECT encode(args[1], 'escape') FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'");
@@ -123,7 +121,7 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
 fn the_effects_need_the_permissions_of_the_user_with_the_name_of_the_source() {
     let (postgres, source) = database();
     let password = postgres.write("root-password", "secret");
-    let (cluster, addr) = one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);
+    let (cluster, addr) = one_member(&[source, format!("--root-password-file={}", password.display()).leak()]);
     let mut redis = until("root can log in", || {
         let mut redis = Redis::open(&addr)?;
         (redis.call("AUTH root secret;SELECT 8;MSET a:1 old b:1 old") == "+OK +OK +OK").then_some(redis)
@@ -133,7 +131,7 @@ fn the_effects_need_the_permissions_of_the_user_with_the_name_of_the_source() {
     until("the idle source reports the mistake", || waits_for_user().then_some(()));
     postgres.sql(
         "SELECT triune.redis(8, 'SET', 'a:2', 'new');
-        SELECT triune.redis(8, 'SET', 'a:1', 'new'), triune.redis(8, 'DEL', 'b:1')",
+        SELECT triune.invalidate(8, 'a:1'), triune.invalidate(8, 'b:1')",
     );
     assert!(run(&cluster, 0, "source list").unwrap_err().contains("user name is empty"));
     assert!(redis.call("SOURCE.WAIT shop 2000").starts_with("-TIMEOUT"), "nothing is rejected meanwhile");
@@ -148,8 +146,7 @@ fn the_effects_need_the_permissions_of_the_user_with_the_name_of_the_source() {
 fn a_script_that_fails_rejects_its_transaction_whole_and_the_source_continues() {
     let (postgres, source) = database();
     let password = postgres.write("root-password", "secret");
-    let (_cluster, addr) =
-        one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);
+    let (_cluster, addr) = one_member(&[source, format!("--root-password-file={}", password.display()).leak()]);
     let [mut redis, mut subscriber] = [(); 2].map(|()| {
         until("root can log in", || {
             let mut redis = Redis::open(&addr)?;
@@ -168,7 +165,6 @@ fn a_script_that_fails_rejects_its_transaction_whole_and_the_source_continues() 
         ("triune.script(0, 'FCALL', 'missing')", "Function not found"),
         ("triune.script(0, 'EVAL', $$redis.call('get', 'secret')$$)", "can't access"),
         ("triune.script(0, 'EVAL', 'return 1', '{secret}')", "NOPERM"),
-        ("triune.script(8, 'EVAL', 'return 1')", "--cache-memory-databases"),
         ("triune.redis(0, 'PUBLISH', 'private', 'x')", "private"),
     ];
     for (call, _) in failing {
@@ -193,7 +189,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     let standby = postgres.standby();
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", postgres.port, standby.port);
     postgres.sql("CREATE ROLE reader LOGIN");
-    let (cluster, addr) = one_member(&[format!("--source=shop=postgres://reader@{hosts}/postgres").leak(), CLASSES]);
+    let (cluster, addr) = one_member(&[format!("--source=shop=postgres://reader@{hosts}/postgres").leak()]);
     let mut redis = Redis::connect(&addr);
     until("the outbox is missed", || list(&cluster, 0).contains("triune source sql").then_some(()));
     postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
@@ -225,8 +221,8 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
     let (postgres, source) = database();
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source, CLASSES]);
-    let leader = owner(&cluster);
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source]);
+    let leader = leader(&cluster);
     let mut redis = connect(&cluster, (leader + 1) % 3);
     postgres.sql("CREATE TABLE counter AS SELECT 0 AS n");
     let step = "WITH next AS (UPDATE counter SET n = n + 1 RETURNING n) \
@@ -266,15 +262,15 @@ fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_second_or_restored_cluster_stops_and_reports_why_until_it_is_resumed() {
     let (postgres, source) = database();
-    let (mut first, addr) = one_member(&[source, CLASSES]);
+    let (mut first, addr) = one_member(&[source]);
     push(&postgres, "a");
     assert_eq!(Redis::connect(&addr).call(WAIT), "+OK");
     assert!(run(&first, 0, "source resume shop").unwrap_err().contains("no source named shop is stopped"));
     let backup = first.dir().join("backup");
     triune(&[&"backup", &backup, &"--endpoints", &first.endpoints()[0]]).unwrap();
 
-    let (second, _) = one_member(&[source, CLASSES]);
-    let restored = Cluster::restore(&backup, 1, &[source, CLASSES]);
+    let (second, _) = one_member(&[source]);
+    let restored = Cluster::restore(&backup, 1, &[source]);
     for (cluster, reason) in [(&second, "belongs to another cluster"), (&restored, "restored or recovered")] {
         let reply = connect(cluster, 0).call(WAIT);
         assert!(reply.starts_with("-REJECTED the source shop has stopped") && reply.contains(reason), "{reply}");
@@ -302,7 +298,7 @@ fn a_second_or_restored_cluster_stops_and_reports_why_until_it_is_resumed() {
 
     // The same backup once more, without what came later.
     drop(restored);
-    let skipping = Cluster::restore(&backup, 1, &[source, CLASSES]);
+    let skipping = Cluster::restore(&backup, 1, &[source]);
     push(&postgres, "c");
     assert!(connect(&skipping, 0).call(WAIT).contains("--skip"));
     run(&skipping, 0, "source resume shop --skip").unwrap();

@@ -71,7 +71,6 @@ fn a_removed_role_cancels_a_watch_and_a_new_password_invalidates_a_token() {
         let (mut cluster, root) = secured(&[]).await;
         let app = Client { endpoint: cluster.endpoints().swap_remove(1), ..root.add_app("app").await };
         assert_eq!(app.put("other").await.unwrap_err().message(), "etcdserver: permission denied");
-        // The first key is in the memory class, for which the leader encodes the command again.
         for key in [".triune/cache/0/key", ".triune/mq/key//"] {
             let status = app.put(key).await.unwrap_err();
             assert!(status.code() == Code::PermissionDenied && status.message().ends_with("key\""), "{status}");

@@ -15,7 +15,7 @@ use crate::harness::{Cluster, MEMBERS, Server, triune, until_async};
 pub async fn take_and_restore(protocol: &'static str, full: bool) {
     let (rate, orders) = if full { (5_000, 4_000) } else { (200, 100) };
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
-    let run = Run::connect(&mut cluster, 0, false).await;
+    let run = Run::connect(&mut cluster, 0).await;
     let (mut clients, puts, began) = (JoinSet::new(), Rc::new(Cell::new(0)), Instant::now());
     for number in 0..WRITERS {
         clients.spawn_local(Rc::clone(&run).write(number));
@@ -40,7 +40,7 @@ pub async fn take_and_restore(protocol: &'static str, full: bool) {
 
     for (protocol, size) in [("raft", 1), ("paxos", 2), ("zab", if full { 5 } else { 2 })] {
         let mut cluster = Cluster::restore(&file, size, &["--protocol", protocol]);
-        let restored = Run::connect(&mut cluster, 0, false).await;
+        let restored = Run::connect(&mut cluster, 0).await;
         for member in 0..size {
             let found =
                 until_async("the cluster answers", async || restored.survey(member, run.shared.sent()).await).await;

@@ -100,24 +100,21 @@ fn two_hundred_groups_quiesce_wake_elect_and_survive_a_lost_majority() {
 
 #[test]
 fn an_order_is_in_all_three_stores_or_in_none() {
-    place_orders("raft", "lossy", true);
+    place_orders("raft", "lossy");
 }
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
-fn orders_are_atomic_with_every_protocol_disk_and_cache_class() {
-    place_orders("raft", "lossy", false);
-    place_orders("raft", "real", true);
-    place_orders("paxos", "lossy", true);
-    place_orders("zab", "lossy", true);
+fn orders_are_atomic_with_every_protocol_and_disk() {
+    place_orders("raft", "real");
+    place_orders("paxos", "lossy");
+    place_orders("zab", "lossy");
 }
 
-/// With `memory`, each order also writes a key of the cache's memory class.
-fn place_orders(protocol: &'static str, disk: &'static str, memory: bool) {
+fn place_orders(protocol: &'static str, disk: &'static str) {
     scenario(protocol, |protocol, seed, full| async move {
-        let flags = ["--protocol", protocol, "--cache-memory-databases=0"];
-        let cluster = Cluster::start_with(Server::Triune { disk }, &flags);
-        orders::place_and_check(cluster, memory, seed, full).await;
+        let cluster = Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol]);
+        orders::place_and_check(cluster, seed, full).await;
         Ok(())
     });
 }

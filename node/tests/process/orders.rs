@@ -1,7 +1,6 @@
 //! Order transactions on three processes under kills and pauses, observed through all three protocols.
 //!
-//! Every order writes a row, an entry in cache database 8 and an event. With `memory`, it also overwrites an older
-//! value in database 0. That entry may be missing afterwards, but it must never show the older value again.
+//! Every order writes a row, a cache entry and an event.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,13 +25,12 @@ pub struct Run {
     pub shared: Rc<Shared>,
     redis: Vec<String>,
     kafka: Vec<String>,
-    memory: bool,
     pub history: RefCell<History<Instant>>,
 }
 
-pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full: bool) {
+pub async fn place_and_check(mut cluster: Cluster, seed: u64, full: bool) {
     let (orders, fault_count) = if full { (10_000, 20) } else { (600, 3) };
-    let run = Run::connect(&mut cluster, orders, memory).await;
+    let run = Run::connect(&mut cluster, orders).await;
     let mut clients = JoinSet::new();
     for number in 0..WRITERS {
         clients.spawn_local(Rc::clone(&run).write(number));
@@ -54,40 +52,30 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
 
 impl Run {
     /// Waits until every member serves.
-    pub async fn connect(cluster: &mut Cluster, orders: usize, memory: bool) -> Rc<Self> {
+    pub async fn connect(cluster: &mut Cluster, orders: usize) -> Rc<Self> {
         let shared = Shared::new(&cluster.endpoints(), orders);
         survey::await_service(cluster, &shared.channels).await;
         let (redis, kafka, history) = (cluster.redis_addrs(), cluster.kafka_addrs(), RefCell::new(History::new()));
-        Rc::new(Self { shared, redis, kafka, memory, history })
+        Rc::new(Self { shared, redis, kafka, history })
     }
 
     /// Places orders. Each is retried on successive members until one responds.
     pub async fn write(self: Rc<Self>, mut member: usize) {
-        let mut cache = Redis::new(&self.redis[member % MEMBERS], 0);
         while !self.shared.is_over() {
             let order = self.shared.count_request() as u64;
-            // A SET without a response could still run after the transaction, so that order's entry is not checked.
-            let judged = self.memory && cache.command(&format!("SET {order} old")).await.is_some();
             let attempt = async || {
                 member += 1;
                 timeout(CALL_LIMIT, self.kv(member % MEMBERS).txn(self.transaction(order))).await.ok()?.ok()
             };
             let succeeded = until_async("the cluster answers", attempt).await.into_inner().succeeded;
             self.history.borrow_mut().answered(order, Instant::now(), succeeded);
-            if judged {
-                assert_ne!(
-                    cache.get(order).await.flatten().as_deref(),
-                    Some("old"),
-                    "order {order}: database 0 is stale"
-                );
-            }
             sleep(PACE).await;
         }
     }
 
     /// Follows the topic, and reads the other stores through other members: for the newest event, and for orders in flight.
     async fn observe(self: Rc<Self>, member: usize) {
-        let (mut cache, mut offset) = (Redis::new(&self.redis[(member + 1) % MEMBERS], 8), 0);
+        let (mut cache, mut offset) = (Redis::new(&self.redis[(member + 1) % MEMBERS]), 0);
         let record =
             |order, store, start, present| self.history.borrow_mut().read(order, store, start..Instant::now(), present);
         while !self.shared.is_over() {
@@ -116,7 +104,7 @@ impl Run {
         for row in self.kv(member).range(all).await.ok()?.into_inner().kvs {
             found.entry(number(&row.value)).or_default().row = true;
         }
-        let mut cache = Redis::new(&self.redis[member], 8);
+        let mut cache = Redis::new(&self.redis[member]);
         for order in 1..=orders as u64 {
             found.entry(order).or_default().cache_entry = cache.get(order).await? == Some(order.to_string());
         }
@@ -134,15 +122,13 @@ impl Run {
             value: order.to_string().into(),
             ..Default::default()
         };
-        let prefixes = ["order/", ".triune/cache/8/", ".triune/mq/orders//"]
-            .into_iter()
-            .chain(self.memory.then_some(".triune/cache/0/"));
+        let prefixes = ["order/", ".triune/cache/0/", ".triune/mq/orders//"];
         TxnRequest {
             // The default compare is "version = 0".
             compare: vec![Compare { key: put("order/").key, ..Compare::default() }],
             success: prefixes
                 .map(|prefix| RequestOp { request: Some(request_op::Request::RequestPut(put(prefix))) })
-                .collect(),
+                .into(),
             failure: Vec::new(),
         }
     }
@@ -155,31 +141,25 @@ impl Run {
 /// A Redis client that reconnects after any failure. Values must not contain spaces or line breaks.
 struct Redis {
     addr: String,
-    db: u8,
     stream: Option<BufReader<TcpStream>>,
 }
 
 impl Redis {
-    fn new(addr: &str, db: u8) -> Self {
-        Self { addr: addr.to_owned(), db, stream: None }
+    fn new(addr: &str) -> Self {
+        Self { addr: addr.to_owned(), stream: None }
     }
 
+    /// Returns `None` for an error or a timeout, and `Some(None)` for a missing key.
     async fn get(&mut self, order: u64) -> Option<Option<String>> {
-        self.command(&format!("GET {order}")).await
-    }
-
-    /// Returns `None` for an error or a timeout, and `Some(None)` for a reply without a value.
-    async fn command(&mut self, command: &str) -> Option<Option<String>> {
         let exchange = async {
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
                 None => BufReader::new(TcpStream::connect(&self.addr).await.ok()?),
             };
-            stream.write_all(format!("SELECT {}\r\n{command}\r\n", self.db).as_bytes()).await.ok()?;
+            stream.write_all(format!("GET {order}\r\n").as_bytes()).await.ok()?;
             let mut lines = (&mut stream).lines();
-            lines.next_line().await.ok()?.filter(|line| line == "+OK")?;
             let value = match lines.next_line().await.ok()??.as_str() {
-                "+OK" | "$-1" => None,
+                "$-1" => None,
                 line if line.starts_with('$') => Some(lines.next_line().await.ok()??),
                 _ => return None,
             };

@@ -1,4 +1,4 @@
-//! Clients of the durable cache at random members and in random groups, and the checker of what they saw.
+//! Clients of the cache at random members and in random groups, and the checker of what they saw.
 //!
 //! A write increments a counter and appends a unique token to a list, in one transaction. The checker requires:
 //!

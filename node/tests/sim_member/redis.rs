@@ -1,37 +1,30 @@
-//! Redis clients of the memory class and the durable class, and the checker of what they saw.
+//! Redis clients that share one string, and the checker of what they saw.
 //!
-//! A write appends a unique token to a string and reads it back, in a transaction or a pipeline. A read is a plain
-//! `GET`, which a member may serve from its near cache. The memory class may lose the string, and its first token
-//! identifies which generation of it a client has seen. The checker requires:
+//! A write appends a unique token to the string and reads it back, in a transaction or a pipeline. A read is a plain
+//! `GET`. The checker requires:
 //!
-//! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no rejected one at
-//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations. It may even be
-//!    the first in both, if another call saw it before it was answered.
-//! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner replies.
-//! 3. The durable class has only one generation.
-//! 4. When the faults end, both classes take writes.
-//! 5. A series is a pipeline of transactions and single commands that append letters to a durable key of its own. The
-//!    key then has the letters that were not rejected, once each and in order.
+//! 1. Of two values, one begins with the other. No token appears twice in a value, and no rejected one at all.
+//! 2. Every call sees what any call had seen before it began. So no former leader replies.
+//! 3. When the faults end, a write succeeds.
+//! 4. A series is a pipeline of transactions and single commands that append letters to a key of its own. The key then
+//!    has the letters that were not rejected, once each and in order.
 //!
-//! The keys have the hash tags of the `spanning` clients, whose moves take them from group to group.
+//! The keys have a hash tag of the `spanning` clients, whose moves take them from group to group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::testing::server::ConnectionId;
 use triune_sim::{Counters, Rng};
-use triune_transport::{GroupId, Nanos};
+use triune_transport::Nanos;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 9] = [
-    "Redis write in memory",
-    "Redis write through the log",
+pub const SOMETIMES: [&str; 6] = [
+    "Redis write",
     "Redis series in order",
     "Redis command forwarded",
     "Redis request shared",
     "Redis command rejected",
     "Redis outcome unknown",
-    "memory class lost",
-    "memory class handed over",
 ];
 
 /// A member and a connection of its server.
@@ -42,43 +35,26 @@ pub struct RedisClients {
     idle: Vec<Socket>,
     open: BTreeMap<Socket, Call>,
     last_token: u64,
-    /// The durable class, then the memory class.
-    keys: [History; 2],
+    history: History,
 }
 
 struct Call {
-    in_memory: bool,
     token: Option<u64>,
     /// The letters of a series. Empty for any other call.
     letters: String,
     sent_at: Nanos,
-    /// What the key's history had when the call began.
-    lengths_min: BTreeMap<u64, usize>,
+    /// The number of tokens that were known when the call began.
+    length_min: usize,
     received: String,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct History {
-    /// By first token, plus [`RERUN`] for each earlier one that began with it. A missing key is a generation of its own each time that it is seen.
-    generations: BTreeMap<u64, Generation>,
+    /// The longest value that any call has seen.
+    tokens: Vec<u64>,
     rejected: BTreeSet<u64>,
-    /// The member that leads, and since when no other has.
-    leader: (usize, Nanos),
     /// When the last acknowledged write was sent.
     written_at: Nanos,
-    /// The last election in any group.
-    elected_at: Nanos,
-}
-
-const RERUN: u64 = 1 << 32;
-
-#[derive(Clone)]
-struct Generation {
-    tokens: Vec<u64>,
-    /// When the call was sent that saw it before its first write was answered.
-    overtaken_at: Option<Nanos>,
-    first_answered_at: Nanos,
-    last_sent_at: Nanos,
 }
 
 impl RedisClients {
@@ -88,17 +64,8 @@ impl RedisClients {
         self.open.len()
     }
 
-    pub fn leader_elected(&mut self, group: GroupId, member: usize, now: Nanos) {
-        for key in &mut self.keys {
-            key.elected_at = now;
-            if group.0 == 0 && key.leader.0 != member {
-                key.leader = (member, now);
-            }
-        }
-    }
-
     pub fn have_written_since(&self, time: Nanos) -> bool {
-        self.keys.iter().all(|key| key.written_at > time)
+        self.history.written_at > time
     }
 
     /// Takes a connection that has no call.
@@ -108,28 +75,26 @@ impl RedisClients {
 
     /// Returns the bytes to send. The `PING` marks the end of the replies.
     ///
-    /// A call `in_burst` is durable and has no transaction, so that it can share a request with the others.
+    /// A call `in_burst` has no transaction, so that it can share a request with the others.
     pub fn call(&mut self, socket: Socket, in_burst: bool, now: Nanos, rng: &mut Rng) -> String {
         self.last_token += 1;
-        let (in_memory, token) = (!in_burst && rng.below(4) > 0, rng.coin().then_some(self.last_token));
-        let generations = &self.keys[usize::from(in_memory)].generations;
-        let lengths_min = generations.iter().map(|(first, it)| (*first, it.tokens.len())).collect();
+        let token = rng.coin().then_some(self.last_token);
+        let length_min = self.history.tokens.len();
         let count = if rng.below(8) > 0 { 0 } else { *rng.pick(&[2, 3, 5, 8, 140]).unwrap() };
         let letters: String = ('a'..='z').cycle().take(count).collect();
         let series = (count > 0).then(|| series(self.last_token, &letters, rng));
-        self.open
-            .insert(socket, Call { in_memory, token, letters, sent_at: now, lengths_min, received: String::new() });
+        self.open.insert(socket, Call { token, letters, sent_at: now, length_min, received: String::new() });
         if let Some(series) = series {
             return series;
         }
-        let (db, key) = if in_memory { (1, "{c}tokens") } else { (9, "{b}tokens") };
+        let key = "{b}tokens";
         let get = format!("GET {key}\r\n");
         let [begin, end] = if in_burst { ["", ""] } else { ["MULTI\r\n", "EXEC\r\n"] };
         let commands = token.map_or(get.clone(), |it| format!("{begin}APPEND {key} {it},\r\n{get}{end}"));
-        format!("SELECT {db}\r\n{commands}PING\r\n")
+        format!("SELECT 9\r\n{commands}PING\r\n")
     }
 
-    pub fn receive(&mut self, socket: Socket, bytes: &[u8], now: Nanos, counters: &mut Counters) -> Result<(), String> {
+    pub fn receive(&mut self, socket: Socket, bytes: &[u8], counters: &mut Counters) -> Result<(), String> {
         let Some(call) = self.open.get_mut(&socket) else { return Ok(()) };
         call.received += str::from_utf8(bytes).unwrap();
         if !call.received.ends_with("+PONG\r\n") {
@@ -137,8 +102,7 @@ impl RedisClients {
         }
         let call = self.open.remove(&socket).unwrap();
         self.idle.push(socket);
-        self.last_token += 1;
-        let (history, lines) = (&mut self.keys[usize::from(call.in_memory)], Vec::from_iter(call.received.lines()));
+        let (history, lines) = (&mut self.history, Vec::from_iter(call.received.lines()));
         let checked = match lines[..] {
             _ if !call.letters.is_empty() => check_series(&call.letters, &lines, counters),
             // Only the read after the write was rejected.
@@ -148,13 +112,13 @@ impl RedisClients {
                 history.rejected.extend(call.token);
                 history.check_rejected()
             }
-            ["+OK", "$-1", _] => history.saw(&call, self.last_token, Vec::new(), now, counters),
+            ["+OK", "$-1", _] => history.saw(&call, Vec::new(), counters),
             ["+OK", .., value, _] if value.ends_with(',') => {
                 // Other writes may come between the two commands of a pipeline.
                 let written = lines[1].strip_prefix(':').and_then(|length| value.get(..length.parse().ok()?));
                 let value = written.unwrap_or(value);
                 let tokens: Vec<u64> = value.split_terminator(',').map(|token| token.parse().unwrap()).collect();
-                history.saw_value(&call, &tokens, now, counters)
+                history.saw(&call, tokens, counters)
             }
             _ => Err("unexpected replies".into()),
         };
@@ -202,74 +166,29 @@ fn check_series(letters: &str, lines: &[&str], counters: &mut Counters) -> Resul
 }
 
 impl History {
-    /// Accepts the value if it fits any generation that its first token can have begun.
-    fn saw_value(&mut self, call: &Call, tokens: &[u64], now: Nanos, counters: &mut Counters) -> Result<(), String> {
-        let mut id = tokens[0];
-        while call.in_memory && self.may_have_run_again(id) {
-            if self.clone().saw(call, id, tokens.to_vec(), now, &mut Counters::new()).is_ok() {
-                break;
-            }
-            id += RERUN;
-        }
-        self.saw(call, id, tokens.to_vec(), now, counters)
-    }
-
-    fn may_have_run_again(&self, id: u64) -> bool {
-        self.generations.get(&id).and_then(|it| it.overtaken_at).is_some_and(|at| at < self.elected_at)
-    }
-
-    fn saw(
-        &mut self,
-        call: &Call,
-        first: u64,
-        tokens: Vec<u64>,
-        now: Nanos,
-        counters: &mut Counters,
-    ) -> Result<(), String> {
+    fn saw(&mut self, call: &Call, tokens: Vec<u64>, counters: &mut Counters) -> Result<(), String> {
         if call.token.is_some() {
-            counters.hit(SOMETIMES[usize::from(!call.in_memory)]);
+            counters.hit("Redis write");
             self.written_at = self.written_at.max(call.sent_at);
         }
         if call.token.is_some_and(|token| tokens.last() != Some(&token)) {
             return Err("a transaction does not see its own write".into());
         }
-        if call.lengths_min.get(&first).is_some_and(|length| tokens.len() < *length) {
+        if tokens.len() < call.length_min {
             return Err("a stale value".into());
         }
-        if call.lengths_min.iter().any(|(other, length)| *other != first && *length > 0) {
-            if !call.in_memory {
-                return Err("the durable class has lost its value".into());
-            }
-            counters.hit("memory class lost");
+        if !self.tokens.iter().zip(&tokens).all(|(known, token)| known == token) {
+            return Err(format!("the value differs from {:?}", self.tokens));
         }
-        let overtaken_at = (call.token != tokens.first().copied()).then_some(call.sent_at);
-        let blank = Generation { tokens: Vec::new(), overtaken_at, first_answered_at: now, last_sent_at: call.sent_at };
-        let own = self.generations.entry(first).or_insert(blank);
-        if call.in_memory && own.first_answered_at < self.leader.1 && self.leader.1 < call.sent_at {
-            counters.hit("memory class handed over");
-        }
-        own.last_sent_at = own.last_sent_at.max(call.sent_at);
-        if !own.tokens.iter().zip(&tokens).all(|(known, token)| known == token) {
-            return Err(format!("the value differs from {:?}", own.tokens));
-        }
-        if tokens.len() > own.tokens.len() {
-            own.tokens = tokens;
-        }
-        let own = &self.generations[&first];
-        let precedes = |a: &Generation, b: &Generation| a.first_answered_at < b.last_sent_at;
-        if let Some((other, _)) =
-            self.generations.iter().find(|(id, other)| **id != first && precedes(own, other) && precedes(other, own))
-        {
-            return Err(format!("generation {first} is seen both before and after generation {other}"));
+        if tokens.len() > self.tokens.len() {
+            self.tokens = tokens;
         }
         self.check_rejected()
     }
 
     fn check_rejected(&self) -> Result<(), String> {
-        let twice = self.generations.values().find_map(|generation| {
-            let mut seen = self.rejected.clone();
-            generation.tokens.iter().find(|token| !seen.insert(**token))
-        });
+        let mut seen = self.rejected.clone();
+        let twice = self.tokens.iter().find(|token| !seen.insert(**token));
         twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was rejected")))
     }
 }

@@ -1,11 +1,10 @@
 //! Clients of transactions across groups, and the checker of what they saw. They run the server's own coordinator.
 //!
-//! Three hash tags move from group to group. Each has a counter, the token of its last writer, and in some seeds that
-//! token again in the memory class. A write changes them for all tags atomically. Other clients read some tags in a
-//! transaction, or one key with a `GET`, which may come from a script. Some coordinators stop between two phases, and
-//! some clients disconnect. The checker requires:
+//! Three hash tags move from group to group. Each has a counter and the token of its last writer. A write changes them
+//! for all tags atomically. Other clients read some tags in a transaction, or one key with a `GET`, which may come from
+//! a script. Some coordinators stop between two phases, and some clients disconnect. The checker requires:
 //!
-//! 1. A transaction sees the same counter and token at all tags. The memory class has that token or none.
+//! 1. A transaction sees the same counter and token at all tags.
 //! 2. A value of the counter has one token, and a token one value. A rejected transaction has none.
 //! 3. Every call sees what any call had seen before it began, at whichever tag. So no read sees half a transaction.
 //! 4. A compare at one tag selects the branch at all tags.
@@ -32,12 +31,11 @@ use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Optio
 use crate::redis::Socket;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 11] = [
+pub const SOMETIMES: [&str; 10] = [
     "commit of commands on copies",
     "copies were stale",
     "client hung up while keys were held",
     "commit across groups in three log rounds",
-    "commit across groups with memory keys",
     "compare failed across groups",
     "prepare met a hold",
     "transaction met a moving slot",
@@ -50,7 +48,6 @@ pub struct SpanningClients {
     pub rng: Rng,
     /// Whether the other clients follow their slots too, and leave the key-value store to these. All slots can then move.
     is_alone: bool,
-    uses_memory: bool,
     last_token: u64,
     has_goal: bool,
     /// By token.
@@ -83,7 +80,6 @@ pub struct Driver {
 }
 
 struct Get {
-    in_memory: bool,
     count_min: u64,
     received: String,
 }
@@ -95,17 +91,13 @@ struct History {
     tokens: BTreeMap<u64, u64>,
     /// `None` for a token that was rejected.
     counts: BTreeMap<u64, Option<u64>>,
-    /// The tokens that `GET` has found in memory, each with the highest counter that was known before.
-    found: BTreeMap<u64, u64>,
     abandoned: Vec<u64>,
 }
 
 impl SpanningClients {
     pub fn new(rng: &Rng, is_alone: bool) -> Self {
-        let mut rng = rng.fork("spanning");
         Self {
-            uses_memory: rng.coin(),
-            rng,
+            rng: rng.fork("spanning"),
             is_alone,
             last_token: 0,
             has_goal: false,
@@ -281,17 +273,16 @@ impl SpanningClients {
 
     /// Returns the bytes to send. A `DBSIZE` needs a moment without holds in every group.
     pub fn get(&mut self, socket: Socket) -> String {
-        let (in_memory, tag) = (self.uses_memory && self.rng.coin(), self.rng.pick(&TAGS).unwrap());
-        self.gets.insert(socket, Get { in_memory, count_min: self.history.count, received: String::new() });
-        let (db, name) = if in_memory { (MEMORY, "writer") } else { (DURABLE, "count") };
+        let tag = self.rng.pick(&TAGS).unwrap();
+        self.gets.insert(socket, Get { count_min: self.history.count, received: String::new() });
         let size = if self.rng.below(30) == 0 { "DBSIZE\r\n" } else { "" };
         let get = match self.rng.below(8) {
-            0 if !in_memory => format!("EVAL \"return redis.call('GET', KEYS[1])\" 1 {{{tag}}}{name}"),
+            0 => format!("EVAL \"return redis.call('GET', KEYS[1])\" 1 {{{tag}}}count"),
             // Only the script knows the key that it reads.
-            1 if !in_memory => format!("EVAL \"return redis.call('GET', KEYS[1] .. '{name}')\" 1 {{{tag}}}"),
-            _ => format!("GET {{{tag}}}{name}"),
+            1 => format!("EVAL \"return redis.call('GET', KEYS[1] .. 'count')\" 1 {{{tag}}}"),
+            _ => format!("GET {{{tag}}}count"),
         };
-        format!("SELECT {db}\r\n{size}{get}\r\nPING\r\n")
+        format!("SELECT {DB}\r\n{size}{get}\r\nPING\r\n")
     }
 
     /// Returns whether the connection has had its response.
@@ -301,13 +292,13 @@ impl SpanningClients {
         if !get.received.ends_with("+PONG\r\n") {
             return Ok(false);
         }
-        let Get { in_memory, count_min, received } = self.gets.remove(&socket).unwrap();
+        let Get { count_min, received } = self.gets.remove(&socket).unwrap();
         // Without its `SELECT`, the `GET` read another database.
         let (true, Some(value)) = (received.starts_with("+OK"), received.lines().nth_back(1).and_then(number)) else {
             return Ok(true);
         };
         counters.hit("GET beside transactions across groups");
-        let checked = if in_memory { self.history.found(value, count_min) } else { self.history.saw(value, count_min) };
+        let checked = self.history.saw(value, count_min);
         checked.map(|()| true).map_err(|what| format!("across groups: GET: {what}: {received:?} after {count_min}"))
     }
 
@@ -322,38 +313,35 @@ impl SpanningClients {
 
     /// Both branches read first.
     fn part(&mut self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
-        let step = |db, text: String| {
-            Step::command(db, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
+        let step = |text: String| {
+            Step::command(DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
                 .unwrap()
         };
         let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
-        let in_memory = if self.uses_memory { tags } else { &[] }.iter();
-        let mut reads = ["count", "writer"].map(|name| step(DURABLE, format!("MGET{}", all(name)))).to_vec();
-        reads.extend(in_memory.clone().map(|tag| step(MEMORY, format!("GET {{{tag}}}writer"))));
-        reads.extend(tags.iter().map(|tag| step(DURABLE, format!("LLEN {{{tag}}}list"))));
-        reads.extend(tags.iter().map(|tag| step(DURABLE, format!("SCARD {{{tag}}}set"))));
+        let mut reads = ["count", "writer"].map(|name| step(format!("MGET{}", all(name)))).to_vec();
+        reads.extend(tags.iter().map(|tag| step(format!("LLEN {{{tag}}}list"))));
+        reads.extend(tags.iter().map(|tag| step(format!("SCARD {{{tag}}}set"))));
         // The sets have no element in common, so this adds no number to the replies.
         if tags.len() > 1 && self.rng.below(4) == 0 {
-            reads.push(step(DURABLE, format!("SINTER{}", all("set"))));
+            reads.push(step(format!("SINTER{}", all("set"))));
         }
         let mut success = reads.clone();
         if let Some(token) = token {
-            success.extend(tags.iter().map(|tag| step(DURABLE, format!("INCR {{{tag}}}count"))));
-            success.push(step(DURABLE, format!("MSET{}", all(&format!("writer {token}")))));
-            success.extend(in_memory.map(|tag| step(MEMORY, format!("SET {{{tag}}}writer {token}"))));
+            success.extend(tags.iter().map(|tag| step(format!("INCR {{{tag}}}count"))));
+            success.push(step(format!("MSET{}", all(&format!("writer {token}")))));
             let ([from, to, _], earlier) = (<[&str; 3]>::try_from(tags).unwrap(), self.rng.below(token));
             let moves = [
                 format!("LMOVE {{{from}}}list {{{to}}}list LEFT RIGHT"),
                 format!("SMOVE {{{from}}}set {{{to}}}set {token}; SMOVE {{{to}}}set {{{from}}}set {earlier}"),
                 format!("RENAME {{{from}}}count {{{to}}}spare; RENAME {{{to}}}spare {{{from}}}count"),
             ];
-            success.push(step(DURABLE, format!("RPUSH {{{from}}}list {token}")));
-            success.push(step(DURABLE, format!("SADD {{{from}}}set {token}")));
+            success.push(step(format!("RPUSH {{{from}}}list {token}")));
+            success.push(step(format!("SADD {{{from}}}set {token}")));
             let chosen = moves.iter().filter(|_| self.rng.below(4) == 0).flat_map(|commands| commands.split("; "));
-            success.extend(chosen.map(|command| step(DURABLE, command.into())));
+            success.extend(chosen.map(|command| step(command.into())));
         }
         let key = format!("{{{}}}count", tags[0]);
-        let compare = expected.map(|count| Compare::new(DURABLE, key.into(), Test::Equal, count.to_string().into()));
+        let compare = expected.map(|count| Compare::new(DB, key.into(), Test::Equal, count.to_string().into()));
         Txn::new(Vec::from_iter(compare), success, reads)
     }
 
@@ -392,7 +380,6 @@ impl SpanningClients {
         if has_written {
             self.written_at = self.written_at.max(driver.began);
             counters.add("commit across groups in three log rounds", (driver.log_rounds == 3).into());
-            counters.add("commit across groups with memory keys", self.uses_memory.into());
             counters.add("commit of commands on copies", driver.has_copied.into());
         }
         counters.add("compare failed across groups", (committed.branch == Branch::Failure).into());
@@ -407,8 +394,6 @@ impl SpanningClients {
         let (Some(counts), Some(writers)) = (replies.next(), replies.next()) else { return Err("too few replies") };
         let (count, writer) = (counts[0], writers[0]);
         require(counts.iter().all(|it| *it == count) && writers.iter().all(|it| *it == writer), "it is torn")?;
-        let in_memory = if self.uses_memory { replies.next().ok_or("too few replies")? } else { &[] };
-        require(in_memory.iter().all(|it| [0, writer].contains(it)), "the memory class has an old value")?;
         for _lists_then_sets in 0..2 {
             let elements: u64 = replies.next().ok_or("too few replies")?.iter().sum();
             require(elements == count || driver.tags < 3 && elements < count, "an element is lost or doubled")?;
@@ -430,20 +415,9 @@ impl History {
         require(count >= count_min, "a stale read")
     }
 
-    fn found(&mut self, token: u64, count_min: u64) -> Result<(), &'static str> {
-        // The memory class may lose a key.
-        if token == 0 {
-            return Ok(());
-        }
-        let highest = self.found.entry(token).or_default();
-        *highest = count_min.max(*highest);
-        self.counts.get(&token).copied().map_or(Ok(()), |count| self.place(token, count))
-    }
-
     fn place(&mut self, token: u64, count: Option<u64>) -> Result<(), &'static str> {
         require(*self.counts.entry(token).or_insert(count) == count, "it ran twice, or after a rejection")?;
-        require(count.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a count has two writers")?;
-        require(self.found.get(&token).is_none_or(|min| count >= Some(*min)), "a stale read of the memory class")
+        require(count.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a count has two writers")
     }
 }
 
@@ -482,5 +456,4 @@ fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str>
 
 /// The clients that call the member directly expect their keys in group 0, and have none in these slots.
 pub const TAGS: [&str; 3] = ["a", "b", "c"];
-const DURABLE: u8 = 10;
-const MEMORY: u8 = 2;
+const DB: u8 = 10;

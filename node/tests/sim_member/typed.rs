@@ -71,19 +71,11 @@ pub(crate) fn read_call<Q: StoreQuery>(query: Q, consistency: Consistency) -> Ca
     Call::read_with::<Q::Store>(query, consistency)
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StoreLimits {
     pub(crate) kv: kv::Limits,
     pub(crate) mq: mq::Limits,
     pub(crate) cache: cache::Limits,
-}
-
-impl Default for StoreLimits {
-    /// Databases 0 to 7 are in memory, so that the tests have both classes.
-    fn default() -> Self {
-        let cache = cache::Limits { first_classes: triune_cache::Classes::default(), ..cache::Limits::default() };
-        Self { kv: kv::Limits::default(), mq: mq::Limits::default(), cache }
-    }
 }
 
 impl StoreLimits {

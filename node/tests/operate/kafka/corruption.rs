@@ -11,7 +11,7 @@ use super::client::{batch, produce};
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
 use crate::harness::{Cluster, Server, output, triune, until};
-use crate::redis::{Redis, owner};
+use crate::redis::{Redis, leader};
 use crate::{channel, get, put, runtime};
 
 const INTACT: usize = 0;
@@ -322,7 +322,7 @@ fn expect_cold_value(cluster: &mut Cluster, member: usize) {
 #[test]
 fn a_leader_that_cannot_read_its_snapshot_hands_over_and_keeps_its_vote() {
     let mut cluster = start_with_cold_value("--storage-scrub-interval=0");
-    let leader = owner(&cluster);
+    let leader = leader(&cluster);
     let empty = (leader + 1) % 3;
     assert!(flip(&cluster.data(leader).join(STATE), b"precious", 0) > 0);
     cluster.kill(empty);

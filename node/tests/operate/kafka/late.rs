@@ -15,7 +15,7 @@ use super::settings::{alter, create};
 use super::transactions::read_committed;
 use super::{connect, set_nospace_alarm};
 use crate::harness::{Cluster, Server, until, until_async};
-use crate::redis::{BOTH_CLASSES, Redis};
+use crate::redis::Redis;
 
 /// A producer with version 1 of the protocol, like librdkafka. Its epoch stays the same from one transaction to the next.
 struct Producer(Sequence);
@@ -197,24 +197,19 @@ fn an_administrators_next_change_is_not_late_at_another_member() {
 /// Nothing in these writes identifies their client, so the member must notice that it has disconnected.
 #[test]
 fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols() {
-    let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &[]);
     let (runtime, endpoints) = (crate::runtime(), cluster.endpoints());
-    let redis = |member: usize| {
-        let mut redis = Redis::connect(&cluster.redis_addrs()[member]);
-        assert_eq!(redis.call("SELECT 0"), "+OK");
-        redis
-    };
+    let redis = |member: usize| Redis::connect(&cluster.redis_addrs()[member]);
     for (round, paused) in [(0, (leader + 1) % 3), (1, leader)] {
         let other = (leader + 2) % 3;
         let [stale, fresh] =
             [paused, other].map(|member| runtime.block_on(async { crate::channel(&endpoints[member]) }));
         runtime.block_on(crate::serving(&stale));
-        let (mut kafka, mut cache) = (greeted(&cluster, paused), [redis(paused), redis(paused)]);
+        let (mut kafka, mut cache) = (greeted(&cluster, paused), redis(paused));
 
         cluster.pause(paused);
         kafka.send(&produce("t", batch("old")));
-        cache[0].send("SET k old\r\n");
-        cache[1].send("SELECT 8\r\nSET k old\r\n");
+        cache.send("SET k old\r\n");
         drop((kafka, cache));
         // This client cancels its call, but keeps the connection. The Redis port only notices stalls of a second.
         let put = PutRequest { key: "k".into(), value: "old".into(), ..Default::default() };
@@ -223,14 +218,13 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
             tokio::time::timeout(wait_max, KvClient::new(stale.clone()).put(put)).await.unwrap_err();
             until_async("the put succeeds", || async { crate::put(&fresh, "k", b"new").await.ok() }).await;
         });
-        let set = |redis: &mut Redis| redis.call("SELECT 0;SET k new;SELECT 8;SET k new") == "+OK +OK +OK +OK";
-        until("the keys are set", || set(&mut redis(other)).then_some(()));
+        until("the key is set", || (redis(other).call("SET k new") == "+OK").then_some(()));
         cluster.resume(paused);
 
         // Each of these follows the old write through the same member.
         runtime.block_on(until_async("it serves", || async { crate::put(&stale, "after", b"").await.ok() }));
         let mut cache = redis(paused);
-        assert_eq!(cache.call("SET after 1;GET k;SELECT 8;SET after 1;GET k"), "+OK $3 new +OK +OK $3 new");
+        assert_eq!(cache.call("SET after 1;GET k"), "+OK $3 new");
         assert_eq!(runtime.block_on(crate::get(&stale, "k", false)).unwrap().unwrap(), b"new");
         assert_eq!(connect(&cluster, paused).produce(&produce("t", batch("new"))), Ok(round));
     }

@@ -1,4 +1,4 @@
-//! Redis clients that use the same durable keys from Lua scripts and with plain commands. `model` checks what they saw.
+//! Redis clients that use the same keys from Lua scripts and with plain commands. `model` checks what they saw.
 //!
 //! They call any member, alone or in pipelines and transactions, and sometimes disconnect. Some scripts pause between
 //! two writes. In some seeds a few pause for longer than an election takes, and `SCRIPT KILL` may end them.

@@ -247,7 +247,6 @@ impl Simulation {
                 if role == Role::Leader {
                     self.counters.hit(if group.0 == 0 { "leader" } else { "leader of a data group" });
                     self.shares.leader_elected(group);
-                    self.redis.leader_elected(group, n, self.now);
                 }
                 self.delays.role_changed(n, group, role == Role::Leader);
             }

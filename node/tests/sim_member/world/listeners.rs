@@ -73,7 +73,7 @@ impl Listeners {
         *unread += str::from_utf8(bytes).unwrap();
         match role {
             Role::Publisher(number) if unread.ends_with("+PONG\r\n") => {
-                self.messages[*number].acknowledged_at = unread.starts_with("+OK\r\n:").then_some(now);
+                self.messages[*number].acknowledged_at = unread.starts_with(':').then_some(now);
                 self.connections.remove(&socket);
                 return Ok(true);
             }
@@ -238,12 +238,9 @@ impl Simulation {
     fn interrupt_one_member(&mut self, all: &[usize]) -> Result<(), String> {
         let n = *self.rng.pick(all).expect("members run");
         let subscriber = self.subscribe(n);
-        let blocked = [3, 12].map(|db| self.open_listener(n, Role::Other, format!("SELECT {db}\r\nBLPOP none 0\r\n")));
-        let tracker = self.open_listener(
-            n,
-            Role::Other,
-            "HELLO 3\r\nCLIENT TRACKING ON\r\nSELECT 12\r\nGET none\r\nPING\r\n".into(),
-        );
+        let blocked = self.open_listener(n, Role::Other, "BLPOP none 0\r\n".into());
+        let tracker =
+            self.open_listener(n, Role::Other, "HELLO 3\r\nCLIENT TRACKING ON\r\nGET none\r\nPING\r\n".into());
         self.tell_member(n, kv::watch(LEADER_STREAM, WatchRequest::Open { require_leader: true }));
         self.expect("a tracking client reads", Nanos::from_secs(20), |w| {
             Ok(w.listeners.is_notified(tracker, "+PONG"))
@@ -263,14 +260,13 @@ impl Simulation {
             ("a watch", self.listeners.has_watch_ended),
             ("a subscriber", !self.listeners.connections.contains_key(&subscriber)),
             ("a tracking client", self.listeners.is_notified(tracker, "invalidate\r\n_")),
-            ("a memory-class pop", self.listeners.is_notified(blocked[0], "-LOADING")),
-            ("a durable pop", self.listeners.is_notified(blocked[1], "-LOADING")),
+            ("a blocking pop", self.listeners.is_notified(blocked, "-LOADING")),
         ];
         if let Some((client, _)) = outcomes.iter().find(|(_, is_notified)| !is_notified) {
             return Err(format!("{client} still waits after {cause}"));
         }
         self.counters.hit("listeners sent away");
-        for socket in blocked.into_iter().chain([tracker]) {
+        for socket in [blocked, tracker] {
             self.close_connection(socket);
         }
         self.carry_out(Fault::Heal)?;
@@ -282,11 +278,10 @@ impl Simulation {
         self.open_listener(n, role, "SUBSCRIBE news\r\n".into())
     }
 
-    /// Publishes directly, or from a script of either class.
+    /// Publishes directly, or from a script.
     fn publish(&mut self, n: usize) {
         let number = self.listeners.messages.len();
         let is_script = self.rng.coin();
-        let db = if self.rng.coin() { 3 } else { 12 };
         let command = if is_script { SCRIPT } else { "PUBLISH news" };
         let is_in_first_group = !is_script || self.spanning.is_none();
         self.listeners.messages.push(Message { sent_at: self.now, acknowledged_at: None, is_in_first_group });
@@ -295,7 +290,7 @@ impl Simulation {
                 missing.insert(number);
             }
         }
-        self.open_listener(n, Role::Publisher(number), format!("SELECT {db}\r\n{command} {number}\r\nPING\r\n"));
+        self.open_listener(n, Role::Publisher(number), format!("{command} {number}\r\nPING\r\n"));
     }
 
     fn open_listener(&mut self, n: usize, role: Role, request: String) -> Socket {

@@ -23,12 +23,7 @@ impl Simulation {
         node.inputs.1 += 1;
         self.trace.event(self.now, node.id, "input", &format_args_hash(&input));
         let mut out = Vec::new();
-        match input {
-            // This simulation always has memory databases. If their groups ignored hints, no hint would ever test a
-            // lease.
-            MachineInput::CrashHint { peer } => member.force_crash_hint(peer),
-            input => member.push(node.clock.now_at(self.now), input, &mut out),
-        }
+        member.push(node.clock.now_at(self.now), input, &mut out);
         self.execute(n, out)?;
         self.poke(n)
     }

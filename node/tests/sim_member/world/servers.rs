@@ -51,8 +51,7 @@ impl Simulation {
             node: self.nodes[n].id,
             seed: self.rng.below(u64::MAX),
             keyspace_events: if self.signals.has_notifications { "K$" } else { "" }.parse().unwrap(),
-            classes: Some("0-7".parse().unwrap()),
-            near_cache_ttl: Nanos::from_millis(50),
+            classes: Some(triune_cache::Classes::ALL_DURABLE),
             // No client expects `BUSY`, which a pause of the process in the middle of a script would cause.
             busy_reply_threshold_ms: 0,
             drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,
@@ -263,7 +262,7 @@ impl Simulation {
         let (Some(thread), mut bytes) = (self.servers.get_mut(&n), Vec::new()) else { return Ok(()) };
         let flow = thread.server.take_output(id, &mut bytes);
         thread.server.output_sent(id);
-        self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
+        self.redis.receive((n, id), &bytes, &mut self.counters)?;
         self.scripts.receive((n, id), &bytes, &mut self.counters)?;
         self.signals.receive((n, id), &bytes);
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
@@ -335,7 +334,7 @@ impl Simulation {
         }
     }
 
-    /// A member that does not know the cluster's time must not own keys.
+    /// A member that does not know the cluster's time must not serve as a leader.
     pub(super) fn reading(&self, n: usize) -> Now {
         let node = &self.nodes[n];
         let mut reading = Reading { now: node.local(self.now), ..Reading::default() };

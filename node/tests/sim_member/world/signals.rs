@@ -1,4 +1,4 @@
-//! Pairs of Redis clients at random members: one listens at a durable key, and the other then writes it.
+//! Pairs of Redis clients at random members: one listens at a key, and the other then writes it.
 //!
 //! Each pair has a key of its own, so no other write hides a signal that was lost. The keys move with the hash tags of the
 //! `spanning` clients. Once the write is acknowledged, and unless the listener gets an error or is disconnected:

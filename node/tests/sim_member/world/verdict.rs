@@ -54,9 +54,7 @@ impl Simulation {
         (self.shares.is_finishing, self.delays.is_finishing) = (true, true);
         let all: Vec<usize> = (0..self.nodes.len()).filter(|n| !self.nodes[*n].gone).collect();
         self.expect("every member serves", Nanos::from_secs(20), |w| w.each_answers(&all))?;
-        self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
-            Ok(w.redis.have_written_since(w.phase_at))
-        })?;
+        self.expect("the cache takes writes", Nanos::from_secs(20), |w| Ok(w.redis.have_written_since(w.phase_at)))?;
         if !self.allowed_tasks.changes {
             // The data groups may still have to be added, or to leave a lost disk.
             self.await_balance()?;

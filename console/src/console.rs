@@ -8,7 +8,7 @@ use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_member::api::RequestError;
 use triune_member::host::Host;
-use triune_mq::api::Inspector;
+use triune_mq::internal::api::Inspector;
 use triune_txn::source::Sources;
 
 use crate::audit::{AuditEntries, AuditFilter};

@@ -17,7 +17,7 @@ use triune_member::api::{self, Consistency, RequestError, Status};
 use triune_member::host::{Host, Metrics, process};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};
-use triune_mq::store::requests;
+use triune_mq::internal::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use triune_kv::mvcc::{
+use triune_kv::internal::mvcc::{
     Compare, CompareOperand, CompareResult, CompareTarget, PutOp, RangeOp, Request, Tables, TxnOp, WatchCreate,
 };
 use triune_kv::testing::{Store, StoreLimits, WatchLimits, WatcherHub};
@@ -47,7 +47,7 @@ impl Fixture {
         fixture
     }
 
-    fn put(&mut self, op: &PutOp) -> triune_kv::mvcc::Events {
+    fn put(&mut self, op: &PutOp) -> triune_kv::internal::mvcc::Events {
         self.index += 1;
         self.store.apply_put(Index(self.index), op).unwrap().events
     }

@@ -17,16 +17,15 @@
 
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
-#[doc(hidden)]
-pub mod api;
+mod api;
 mod client;
 pub mod config;
 #[doc(hidden)]
-pub mod mvcc;
+pub mod internal;
+mod mvcc;
 pub mod pb;
 mod setup;
-#[doc(hidden)]
-pub mod store;
+mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -34,11 +33,9 @@ pub use triune_listener as listener;
 pub use triune_member as member;
 pub use triune_member::{DecodeError, Error, ErrorKind, codec};
 
-#[doc(inline)]
 pub use api::channel::Channel;
 pub use client::{Change, Client, Entry, Kv, KvStream, Leader, Lock, Write};
-pub use setup::{add, add_with, listen, listen_advertising};
-#[doc(inline)]
+pub use setup::{add, listen, listen_advertising};
 pub use store::limits;
 
 #[cfg(doctest)]

@@ -22,7 +22,6 @@ pub fn add(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Resul
 }
 
 /// Like [`add`], for a member with all stores. Its API also tells clients about the other ports.
-#[doc(hidden)]
 pub fn add_with(
     host: &mut Host,
     listeners: &Listeners,

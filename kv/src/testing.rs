@@ -6,7 +6,7 @@
 //! ```
 //! use std::sync::Arc;
 //! use triune_storage::{Index, MemStore, OrderedStore, Table};
-//! use triune_kv::mvcc::{PutOp, RangeOp, Tables};
+//! use triune_kv::internal::mvcc::{PutOp, RangeOp, Tables};
 //! use triune_kv::testing::{Store, StoreLimits};
 //!
 //! let disk = Arc::new(MemStore::default());

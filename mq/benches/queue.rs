@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use triune_mq::internal::{Append, Fetch, FetchPartition, NewTopic, Plan};
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, RawRecord};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 /// Batches per checkpoint and per fetch.

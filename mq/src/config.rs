@@ -1,4 +1,4 @@
-//! The settings of the queue on one member. The settings of a topic are [`crate::Settings`].
+//! The settings of the queue on one member. A topic also has settings of its own, which Kafka's tools change.
 //!
 //! Each field has its help text, its parser, its key in the configuration file, its flag and its default. A `shared`
 //! setting should be equal on all members, and a `local` one may differ.

@@ -21,19 +21,18 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
-#[doc(hidden)]
-pub mod api;
+mod api;
 mod batch;
 mod branch;
 mod bucket;
-#[doc(hidden)]
-pub mod calls;
+mod calls;
 mod client;
 pub mod config;
-#[doc(hidden)]
-pub mod consumer_group;
+mod consumer_group;
 mod error;
 mod gaps;
+#[doc(hidden)]
+pub mod internal;
 mod limits;
 mod names;
 mod partitioner;
@@ -42,87 +41,60 @@ mod queue;
 mod segments;
 mod settings;
 mod sizes;
-#[doc(hidden)]
-pub mod store;
+mod store;
 mod tables;
 mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[doc(hidden)]
-pub mod transaction;
+mod transaction;
 mod usage;
 pub mod wire;
 
 pub use batch::compression::Compression;
-pub(crate) use batch::marker::Marker;
 pub use batch::marker::{CommittedFilter, Countback, OffsetCount};
 pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
-#[doc(hidden)]
-pub use bucket::{Block, Bucket};
 pub use client::{
     Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, advertise_from_container, listen,
     listen_advertising,
 };
-#[doc(hidden)]
-pub use error::TxnError;
-pub use error::{BatchError, QueueError, SettingError};
-pub(crate) use limits::{SharedLimits, UsageByFamily, family};
-pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name};
+pub use error::BatchError;
+pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC};
 pub use partitioner::partition_for_key;
-pub(crate) use pattern::Pattern;
-#[doc(hidden)]
-pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
-pub(crate) use queue::delay::Scheduler;
-#[doc(hidden)]
-pub use queue::delay::{Due, Release};
-pub(crate) use queue::fetch::FETCH_BYTES_MAX;
-#[doc(hidden)]
-pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
-#[doc(hidden)]
-pub use queue::groups::GroupLayout;
-#[doc(hidden)]
-pub use queue::groups::message::Delivery;
-#[doc(hidden)]
-pub use queue::groups::outbox::Positions;
-#[doc(hidden)]
-pub use queue::isolation::Aborted;
-#[doc(hidden)]
-pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
-pub use queue::placement::Placement;
-#[doc(hidden)]
-pub use queue::plan::Plan;
-pub(crate) use queue::polls::Polls;
-#[doc(hidden)]
-pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
-pub use queue::replication::{Assignment, Replication};
-#[doc(hidden)]
-pub use queue::request_stamp::RequestStamp;
-#[doc(hidden)]
-pub use queue::share;
-#[doc(hidden)]
-pub use queue::tier;
-#[doc(hidden)]
-pub use queue::topics::TopicChange;
-pub use queue::topics::{NewTopic, TopicDescription};
-#[doc(hidden)]
-pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
-#[doc(hidden)]
-pub use queue::{Append, Appended};
-pub(crate) use queue::{Queue, QueueStats};
-pub(crate) use segments::SegmentStore;
-pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
-pub(crate) use settings::Admission;
-#[doc(hidden)]
-pub use settings::{BrokerChange, BrokerSettings, TopicDefaults};
-pub use settings::{Setting, SettingEdit, Settings};
 pub use sizes::BATCH_BYTES_MAX;
-pub(crate) use sizes::{
-    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
-};
 pub use triune_listener as listener;
 pub use triune_member as member;
 pub use triune_member::{DecodeError, Error, ErrorKind, codec};
+
+pub(crate) use batch::marker::Marker;
+pub(crate) use bucket::{Block, Bucket};
+pub(crate) use error::{QueueError, SettingError, TxnError};
+pub(crate) use limits::{SharedLimits, UsageByFamily, family};
+pub(crate) use names::check_topic_name;
+pub(crate) use pattern::Pattern;
+pub(crate) use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
+pub(crate) use queue::delay::{Due, Release, Scheduler};
+pub(crate) use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched};
+pub(crate) use queue::groups::GroupLayout;
+pub(crate) use queue::groups::message::Delivery;
+pub(crate) use queue::groups::outbox::Positions;
+pub(crate) use queue::isolation::Aborted;
+pub(crate) use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
+pub(crate) use queue::placement::Placement;
+pub(crate) use queue::plan::Plan;
+pub(crate) use queue::polls::Polls;
+pub(crate) use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
+pub(crate) use queue::replication::{Assignment, Replication};
+pub(crate) use queue::request_stamp::RequestStamp;
+pub(crate) use queue::topics::{NewTopic, TopicChange, TopicDescription};
+pub(crate) use queue::txn::{CommitOffset, Decided, Publish, Step, Txn};
+pub(crate) use queue::{Append, Appended, Queue, QueueStats, share, tier};
+pub(crate) use segments::SegmentStore;
+pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
+pub(crate) use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
+pub(crate) use sizes::{
+    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
+};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

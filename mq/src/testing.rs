@@ -11,7 +11,8 @@
 //! ```
 //! use std::sync::Arc;
 //! use triune_mq::testing::{Queue, SegmentStore};
-//! use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, RawRecord};
+//! use triune_mq::internal::{Append, Fetch, FetchPartition, NewTopic, Plan};
+//! use triune_mq::{Batch, RawRecord};
 //! use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 //!
 //! let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq")?);

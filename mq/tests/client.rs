@@ -13,13 +13,14 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use triune_mq::codec::Raw;
 use triune_mq::config::Settings;
+use triune_mq::internal::calls;
+use triune_mq::internal::store::requests;
 use triune_mq::listener::login::Logins;
 use triune_mq::listener::{self, Listeners};
 use triune_mq::member::api::Call;
 use triune_mq::member::host::{End, Host, LocalCluster};
 use triune_mq::member::placement::FIRST_DATA_GROUP;
 use triune_mq::member::users::{Op, Permission, Principal, Role, User};
-use triune_mq::store::requests;
 use triune_mq::testing::wire::{AlterClientQuotasRequest, EndTxnRequest, QuotaAlteration, QuotaEntity, QuotaOp};
 use triune_mq::wire::{
     AlterableConfig, Api, ConsumerGroupHeartbeatRequest, DescribeGroupsRequest, ErrorCode,
@@ -28,7 +29,7 @@ use triune_mq::wire::{
 };
 use triune_mq::{
     Batch, Client, Compression, Consumer, DecodeError, Error, ErrorKind, Job, RawRecord, Record, Sequence, Topic,
-    Worker, calls, partition_for_key,
+    Worker, partition_for_key,
 };
 use triune_sim::cancel_at;
 

@@ -3,10 +3,10 @@
 //! etcd's permissions cover only keys. Access in another store is a permission on a reserved key, such as
 //! `.triune/mq/orders` for a topic. Each [`Space`] is one such kind of key.
 
-use triune_kv::mvcc::prefix_end;
+use triune_kv::internal::mvcc::prefix_end;
 use triune_kv::pb::etcdserverpb::Permission;
 use triune_member::users::Permission as Kind;
-use triune_mq::check_topic_name;
+use triune_mq::internal::check_topic_name;
 
 /// What a user or a role may do in all stores. The methods are the options of `triune user add`.
 ///

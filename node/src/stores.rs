@@ -50,8 +50,8 @@ impl Default for Stores {
 /// Returns the built-in stores with default settings, which is enough to read the rows of a member that does not run.
 pub(crate) fn list() -> StoreList {
     StoreList::default()
-        .with::<triune_kv::store::KvStore>(Default::default())
-        .with::<triune_mq::store::MqStore>(Default::default())
+        .with::<triune_kv::internal::store::KvStore>(Default::default())
+        .with::<triune_mq::internal::store::MqStore>(Default::default())
         .with::<triune_cache::store::CacheStore>(Default::default())
         .with::<triune_cache::store::CacheDecisions>(())
         .with::<triune_txn::global::Cursors>(())
@@ -64,9 +64,9 @@ pub(crate) fn limits() -> impl Iterator<Item = &'static Limit> {
     let lists = [
         triune_member::limits::ALL,
         triune_listener::limits::ALL,
-        triune_kv::store::limits::ALL,
+        triune_kv::internal::store::limits::ALL,
         triune_cache::store::limits::ALL,
-        triune_mq::store::limits::ALL,
+        triune_mq::internal::store::limits::ALL,
         triune_txn::global::limits::ALL,
     ];
     lists.into_iter().flatten()

@@ -46,7 +46,7 @@ pub mod backup {
     use std::io::{Cursor, Write as _};
     use std::sync::Arc;
 
-    use triune_kv::mvcc::MetaRow;
+    use triune_kv::internal::mvcc::MetaRow;
     use triune_member::StoredState;
     use triune_member::api::FIRST_GROUP;
     use triune_member::format::restore::{self, Rewind};
@@ -62,7 +62,7 @@ pub mod backup {
     /// # Errors
     /// If the store fails, or the row with the applied index is invalid.
     pub fn detach(rows: &dyn OrderedStore) -> anyhow::Result<()> {
-        let index = MetaRow::read(&*rows.view()?, triune_kv::store::TABLES)?.applied;
+        let index = MetaRow::read(&*rows.view()?, triune_kv::internal::store::TABLES)?.applied;
         let changes = restore::detach(&*rows.view()?, Some(index), Rewind::default())?;
         Ok(rows.commit(changes)?)
     }

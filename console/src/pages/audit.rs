@@ -5,7 +5,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 use triune_listener::requests::AuditKind;
 use triune_mq::AUDIT_TOPIC;
-use triune_mq::api::Inspector;
+use triune_mq::internal::api::Inspector;
 
 use super::clients::explain_outcomes;
 use super::request::{Failure, Page, PageRequest, text_field};

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
-use triune_mq::consumer_group::{ConsumerGroupDescription, ConsumerGroupLag, MemberDescription, PartitionLag};
+use triune_mq::internal::consumer_group::{
+    ConsumerGroupDescription, ConsumerGroupLag, MemberDescription, PartitionLag,
+};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
 use super::request::{Failure, Page, PageRequest, ROWS_MAX, text_field};

@@ -5,8 +5,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use maud::{Markup, Render as _, html};
-use triune_kv::mvcc::{KeyValue, RangeOp, prefix_end};
-use triune_kv::store::{KvReply, KvStore, Query};
+use triune_kv::internal::mvcc::{KeyValue, RangeOp, prefix_end};
+use triune_kv::internal::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, RequestError};
 use triune_member::users::Permission;
 

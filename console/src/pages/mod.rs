@@ -25,7 +25,7 @@ use axum::routing::get;
 use maud::PreEscaped;
 use triune_cache::service::CacheService;
 use triune_listener::login::Logins;
-use triune_mq::api::Inspector;
+use triune_mq::internal::api::Inspector;
 use triune_txn::source::Sources;
 
 use self::request::{Page, PageRequest};

@@ -4,9 +4,10 @@
 
 use axum::http::StatusCode;
 use maud::{Markup, Render as _, html};
-use triune_mq::api::{InspectError, Inspector};
-use triune_mq::consumer_group::{LagReport, PartitionLag};
-use triune_mq::{QueueError, RawRecord};
+use triune_mq::RawRecord;
+use triune_mq::internal::QueueError;
+use triune_mq::internal::api::{InspectError, Inspector};
+use triune_mq::internal::consumer_group::{LagReport, PartitionLag};
 
 use super::request::{Failure, PageRequest, link};
 use crate::markup::Column::{Name, Number, Text};

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use maud::{Markup, html};
-use triune_mq::api::{Cursor, Findings, Search};
+use triune_mq::internal::api::{Cursor, Findings, Search};
 
 use super::queue::{inspector, records_table, topic_link};
 use super::request::{Failure, Page, PageRequest, text_field};

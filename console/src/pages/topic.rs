@@ -11,9 +11,9 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::future::join_all;
 use maud::{Markup, Render as _, html};
-use triune_mq::api::{InspectError, Inspector, PageAt, RecordPage};
-use triune_mq::consumer_group::LagReport;
-use triune_mq::{QueueError, Setting, TopicDescription};
+use triune_mq::internal::api::{InspectError, Inspector, PageAt, RecordPage};
+use triune_mq::internal::consumer_group::LagReport;
+use triune_mq::internal::{QueueError, Setting, TopicDescription};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url, total_lag};
 use super::request::{Failure, Page, PageRequest, ROWS_MAX, link};

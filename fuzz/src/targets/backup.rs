@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use triune_kv::mvcc::{CompactOp, LeaseGrantOp, PutOp};
-use triune_kv::store::TABLES;
+use triune_kv::internal::mvcc::{CompactOp, LeaseGrantOp, PutOp};
+use triune_kv::internal::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
 use triune_member::users::{Accounts, Password, Permission, Role, User};
 use triune_node::testing::backup;

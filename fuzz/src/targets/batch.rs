@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
+use triune_mq::internal::{Append, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError};
 use triune_mq::testing::Queue;
-use triune_mq::{
-    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError,
-    RawRecord, Sequence,
-};
+use triune_mq::{Batch, Compression, RawRecord, Sequence};
 use triune_storage::MemStore;
 
 use super::cap::Cap;

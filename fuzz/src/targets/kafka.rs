@@ -4,19 +4,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_mq::consumer_group::{Heartbeat, Join, Matches, Op};
-use triune_mq::share::Ack;
+use triune_mq::internal::consumer_group::{Heartbeat, Join, Matches, Op};
+use triune_mq::internal::share::Ack;
+use triune_mq::internal::transaction::{self, Action, Producer};
+use triune_mq::internal::{Delivery, NewTopic};
 use triune_mq::testing::Pattern;
 use triune_mq::testing::Queue;
 use triune_mq::testing::consumer_group::{Coordinator, Entry, Topic};
 use triune_mq::testing::transaction::{Coordinator as Transactions, LocalState, deliver};
 use triune_mq::testing::wire::Request;
-use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::{
     self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, SyncGroupRequest,
     TopicPartitions, Writer,
 };
-use triune_mq::{Batch, Delivery, NewTopic, RawRecord};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::MemStore;
 
 use super::cap::Cap;

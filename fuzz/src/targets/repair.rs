@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use prost::Message as _;
+use triune_mq::internal::{Append, NewTopic};
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::testing::{Queue, RepairMessage, Repairer, SegmentStore};
-use triune_mq::{Append, Batch, NewTopic, RawRecord};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::{Nanos, NodeId};
 

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use triune_mq::share::{
+use triune_mq::internal::share::{
     Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, Configure, GroupSettings, Heartbeat, LockHolder,
     OffsetRange, Op, PartitionAcks, Reset, Rules, Start,
 };
+use triune_mq::internal::{Append, NewTopic, Setting, Settings};
 use triune_mq::testing::Queue;
 use triune_mq::wire::ShareGroupHeartbeatRequest;
-use triune_mq::{Append, Batch, NewTopic, RawRecord, Setting, Settings};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::{MemStore, OrderedStore as _, StoreBatch};
 
 use super::cap::Cap;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use triune_consensus::SnapshotMeta;
 use triune_member::ClusterVersion;
 use triune_member::testing::{Incoming, META_TABLE, Outgoing, StorePair};
+use triune_mq::internal::{Append, NewTopic};
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, NewTopic, RawRecord};
+use triune_mq::{Batch, RawRecord};
 use triune_node::testing::stores;
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 

@@ -190,8 +190,7 @@ impl Client {
         self.connection.channel.clone()
     }
 
-    #[doc(hidden)]
-    pub fn api(&self) -> &EtcdApi {
+    pub(crate) fn api(&self) -> &EtcdApi {
         self.connection.channel.api()
     }
 

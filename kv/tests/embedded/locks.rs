@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Request;
 use triune_kv::codec::Raw;
+use triune_kv::internal::api_of;
 use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
 use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseLeasesRequest};
 use triune_kv::pb::v3electionpb::election_server::Election;
@@ -240,15 +241,15 @@ async fn an_election_is_shared_with_etcds_service_and_reports_a_vacancy() {
 
     LeaseClient::new(client.channel()).lease_grant(LeaseGrantRequest { ttl: 3_600, id: 1 }).await.unwrap();
     let campaign = CampaignRequest { name: "chief".into(), lease: 1, value: "go".into() };
-    let leader = Election::campaign(client.api(), Request::new(campaign)).await.unwrap().into_inner().leader;
+    let leader = Election::campaign(api_of(&client), Request::new(campaign)).await.unwrap().into_inner().leader;
     assert_eq!(next(&mut leaders).await.unwrap().unwrap().value, "go");
     assert!(client.try_lock("chief").await.unwrap().is_none());
-    Election::resign(client.api(), Request::new(ResignRequest { leader })).await.unwrap();
+    Election::resign(api_of(&client), Request::new(ResignRequest { leader })).await.unwrap();
     assert_eq!(next(&mut leaders).await.unwrap(), None);
 
     let leadership = client.campaign("chief", "rust").await.unwrap();
     assert_eq!(next(&mut leaders).await.unwrap().unwrap().token, leadership.token());
-    let seen = Election::leader(client.api(), Request::new(LeaderRequest { name: "chief".into() })).await.unwrap();
+    let seen = Election::leader(api_of(&client), Request::new(LeaderRequest { name: "chief".into() })).await.unwrap();
     assert_eq!(seen.into_inner().kv.unwrap().key, leadership.key());
     let mut late = client.observe::<String>("chief").await.unwrap();
     assert_eq!(next(&mut late).await.unwrap().unwrap().value, "rust");

@@ -6,14 +6,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::task::JoinSet;
 use tonic::{Request, Status};
-use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, status};
 use triune_kv::codec::Raw;
 use triune_kv::config::Settings;
+use triune_kv::internal::api::{CallOptions, EtcdApi, Extension, Responses, status};
+use triune_kv::internal::api_of;
+use triune_kv::internal::mvcc::{TxnOp, TxnResult};
 use triune_kv::listener::Listeners;
 use triune_kv::listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery, TraceSettings, Traces};
 use triune_kv::member::api::{Consistency, Header, RequestError};
 use triune_kv::member::host::{self, LocalCluster};
-use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb as pb;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::{Change, Client, ErrorKind, limits};
@@ -228,7 +229,7 @@ async fn a_write_reaches_the_extension_and_is_not_repeated_after_an_unknown_outc
         async |host| {
             let client = add(host, &Settings::default())?;
             let store = Arc::new(StalledStore::default());
-            client.api().set_extension(host, store.clone());
+            api_of(&client).set_extension(host, store.clone());
             Ok((client, store))
         },
     );

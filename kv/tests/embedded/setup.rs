@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use triune_kv::config::{self, Retention};
+use triune_kv::internal::mvcc::PutOp;
+use triune_kv::internal::store::{KvStore, Limits, Op, Query, Request};
 use triune_kv::listener::{Listeners, ServeError};
 use triune_kv::member::api::RequestError;
 use triune_kv::member::host::{Host, LocalCluster, Settings};
 use triune_kv::member::recovery::forced::{ContentsError, Recover, RecoveryError, recover};
 use triune_kv::member::transport::mem::MemNetwork;
 use triune_kv::member::{Handle, StoreList};
-use triune_kv::mvcc::PutOp;
-use triune_kv::store::{KvStore, Limits, Op, Query, Request};
 
 #[tokio::test]
 async fn wrong_settings_and_addresses_are_errors() {

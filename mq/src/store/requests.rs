@@ -5,8 +5,8 @@
 //!
 //! ```no_run
 //! # async fn example(member: &triune_mq::member::MemberClient) -> Result<(), triune_mq::member::api::RequestError> {
-//! use triune_mq::NewTopic;
-//! use triune_mq::store::requests;
+//! use triune_mq::internal::NewTopic;
+//! use triune_mq::internal::store::requests;
 //!
 //! requests::create_topics(vec![NewTopic::new("orders", 3)]).send(member).await?;
 //! for topic in requests::list_topics().linearizable().send(member).await? {

@@ -19,7 +19,7 @@ pub(crate) mod tiered;
 use std::fmt;
 use std::io::Read as _;
 
-use triune_kv::mvcc::MetaRow;
+use triune_kv::internal::mvcc::MetaRow;
 use triune_member::api::FIRST_GROUP;
 use triune_member::recovery::backup::{BackupFile, Checksum, Header, Importer, TRAILER_BYTES, Verifier};
 pub(crate) use triune_member::recovery::backup::{FileError as Error, ReadSeek};
@@ -104,5 +104,5 @@ fn unrecognized() -> Error {
 
 /// Reads the key-value store's row of metadata: its applied log index, its revision and its compaction.
 fn kv_metadata(view: &dyn StoreView) -> Result<MetaRow, StateError> {
-    MetaRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
+    MetaRow::read(view, triune_kv::internal::store::TABLES).map_err(StateError::invalid)
 }

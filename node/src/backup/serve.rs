@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
-use triune_kv::api::{CallOptions, Responder, Responses, spawn_stream, status_of};
+use triune_kv::internal::api::{CallOptions, Responder, Responses, spawn_stream, status_of};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::login::Logins;
 use triune_member::View;

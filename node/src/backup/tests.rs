@@ -4,8 +4,8 @@ use std::io::Cursor;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_kv::mvcc::{CompactOp, DeleteRangeOp, PutOp};
-use triune_kv::store::TABLES;
+use triune_kv::internal::mvcc::{CompactOp, DeleteRangeOp, PutOp};
+use triune_kv::internal::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
 use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::users::{Accounts, User};

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{Context as _, anyhow};
 use triune_member::StoreList;
 use triune_member::host::StateFiles;
-use triune_mq::tier;
+use triune_mq::internal::tier;
 use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore};
 use triune_storage::{MemStore, OrderedStore as _, StoreView};
 

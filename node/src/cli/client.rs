@@ -17,7 +17,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Status};
-use triune_kv::api::is_status_of;
+use triune_kv::internal::api::is_status_of;
 use triune_kv::pb::etcdserverpb::AuthenticateRequest;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_listener::{Dialer, handshake_failed};

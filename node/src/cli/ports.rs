@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use triune_kv::api::PORT_HEADER;
+use triune_kv::internal::api::PORT_HEADER;
 use triune_kv::pb::etcdserverpb::MemberListRequest;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_listener::HostPort;

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, OpResult, RangeOp, Request};
-use triune_kv::store::Sequence;
-use triune_mq::{CommitOffset, Record};
+use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, OpResult, RangeOp, Request};
+use triune_kv::internal::store::Sequence;
+use triune_mq::Record;
+use triune_mq::internal::CommitOffset;
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
 
 /// The guard that has stopped a transaction. It is the [cause](crate::Error::downcast_ref) of a `Conflict` that is not
@@ -106,7 +107,7 @@ impl Guards {
             // The cursor may be below the first offset, because compaction and Kafka transactions leave gaps.
             let advance = CursorStep::new(cursor.clone(), Some(commit.offset.cast_unsigned()), None);
             add_cursor(transaction, first_offset.cast_unsigned(), advance);
-            let queue = transaction.part::<triune_mq::Txn>();
+            let queue = transaction.part::<triune_mq::internal::Txn>();
             queue.consumed_topics.push(*topic_id);
             queue.success.push(commit.clone().into());
         }

@@ -8,8 +8,8 @@ use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::Instant;
 use triune_cache::{Cache, txn as cache_txn};
-use triune_kv::mvcc::{self, DeleteRangeOp, PutOp};
-use triune_kv::store::Sequence;
+use triune_kv::internal::mvcc::{self, DeleteRangeOp, PutOp};
+use triune_kv::internal::store::Sequence;
 use triune_kv::{Entry, Kv, Lock};
 use triune_listener::RequestKind;
 use triune_listener::requests::{Name, Subject, TraceContext};
@@ -17,7 +17,8 @@ use triune_member::api::WaitPolicy;
 use triune_member::codec::Codec;
 use triune_member::store::{PlainOp, PlainStore};
 use triune_member::{BoxError, Error, ErrorKind};
-use triune_mq::{Publish, Record, Topic};
+use triune_mq::internal::Publish;
+use triune_mq::{Record, Topic};
 use triune_txn::global::{Branch, CursorStep, CursorTxn, Options, Participant, Transaction};
 
 use super::connection::{Connection, Request};
@@ -274,7 +275,7 @@ impl Txn {
         };
         let bytes = key.as_ref().map_or(0, Bytes::len) + value.len();
         let record = Publish { key, ..Publish::new(topic, value) };
-        self.write::<triune_mq::Txn>(Subject::Topic(Name::new(topic.as_bytes())), bytes, record.into())
+        self.write::<triune_mq::internal::Txn>(Subject::Topic(Name::new(topic.as_bytes())), bytes, record.into())
     }
 
     fn write<P>(mut self, subject: Subject, bytes: usize, step: P::Step) -> Self

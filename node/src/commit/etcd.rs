@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tonic::Status;
 use triune_cache::txn as cache_txn;
-use triune_kv::api::{CallOptions, EtcdApi, key_of};
-use triune_kv::mvcc::{
+use triune_kv::internal::api::{CallOptions, EtcdApi, key_of};
+use triune_kv::internal::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
 };
-use triune_kv::store::{self as kv};
+use triune_kv::internal::store::{self as kv};
 use triune_member::api::RequestError;
-use triune_mq::Published;
+use triune_mq::internal::Published;
 use triune_txn::global::{Branch, Committed, Transaction};
 
 use super::keys::{Address, invalid};
@@ -134,15 +134,15 @@ fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> 
         }
         (Address::Queue(target), Some(Request::Put(put))) => {
             let shown = put.prev_kv.then_some(key);
-            to.push::<triune_mq::Txn>(branch, target.publish(put)?);
+            to.push::<triune_mq::internal::Txn>(branch, target.publish(put)?);
             ResponseFrom::Record { is_tombstone: false, shown }
         }
         (Address::Queue(target), Some(Request::DeleteRange(delete))) => {
-            to.push::<triune_mq::Txn>(branch, target.tombstone(&delete)?);
+            to.push::<triune_mq::internal::Txn>(branch, target.tombstone(&delete)?);
             ResponseFrom::Record { is_tombstone: true, shown: delete.prev_kv.then_some(key) }
         }
         (Address::Offset(target), Some(Request::Put(put))) => {
-            to.push::<triune_mq::Txn>(branch, target.commit(&put)?);
+            to.push::<triune_mq::internal::Txn>(branch, target.commit(&put)?);
             ResponseFrom::Offset
         }
         (Address::Queue(_) | Address::Offset(_), _) => {

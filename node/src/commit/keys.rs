@@ -15,10 +15,10 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use triune_cache::DATABASES;
 use triune_cache::txn::{self as cache_txn, Step, Test};
-use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
-use triune_kv::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
+use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
+use triune_kv::internal::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 use triune_member::api::RequestError;
-use triune_mq::{self as mq, CommitOffset, Publish};
+use triune_mq::internal::{self as mq, CommitOffset, Publish, check_topic_name};
 
 /// The store that an etcd key addresses, and the place in it.
 pub(super) enum Address {
@@ -59,7 +59,7 @@ impl Address {
             Ok(Self::Kv)
         };
         if let Ok(Self::Queue(QueueKey(Publish { topic, .. }))) = &parsed {
-            mq::check_topic_name(topic).map_err(|error| invalid(key, &error.to_string()))?;
+            check_topic_name(topic).map_err(|error| invalid(key, &error.to_string()))?;
         }
         parsed.map_err(|syntax| invalid(key, syntax))
     }

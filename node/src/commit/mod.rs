@@ -25,13 +25,13 @@ use bytes::Bytes;
 use tonic::Status;
 use triune_cache::service::{self as cache_service, Exec, ExecError};
 use triune_cache::{store as cache_store, txn as cache_txn};
-use triune_kv::api::{CallOptions, EtcdApi, mismatch, status};
-use triune_kv::mvcc::{TxnOp, TxnResult};
-use triune_kv::store::KvError;
+use triune_kv::internal::api::{CallOptions, EtcdApi, mismatch, status};
+use triune_kv::internal::mvcc::{TxnOp, TxnResult};
+use triune_kv::internal::store::KvError;
 use triune_listener::requests::TraceContext;
 use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, RequestError};
-use triune_mq::Published;
+use triune_mq::internal::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
 use triune_txn::source::Sources;
 
@@ -174,7 +174,7 @@ impl Commits {
             Err(_) => Outcome::Unknown,
         };
         let mut committed = result?;
-        let records = committed.take::<triune_mq::Txn>().unwrap_or_default().records;
+        let records = committed.take::<triune_mq::internal::Txn>().unwrap_or_default().records;
         Ok((committed, records))
     }
 }

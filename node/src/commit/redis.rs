@@ -17,12 +17,12 @@ use bytes::Bytes;
 use triune_cache::service::Exec;
 use triune_cache::txn as cache_txn;
 use triune_cache::{Protocol, Writer};
-use triune_kv::mvcc::{
+use triune_kv::internal::mvcc::{
     Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, OpResult, PutOp, RangeOp, Request,
 };
-use triune_kv::store::Sequence;
+use triune_kv::internal::store::Sequence;
 use triune_listener::requests::TraceContext;
-use triune_mq::{CommitOffset, Publish, Published};
+use triune_mq::internal::{CommitOffset, Publish, Published};
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
 use triune_txn::source::{SourceError, Sources};
 
@@ -190,7 +190,7 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
             return Err(args.unexpected());
         }
     }
-    to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Publish(record));
+    to.push::<triune_mq::internal::Txn>(Branch::Success, triune_mq::internal::Step::Publish(record));
     Ok(Reply::Record)
 }
 
@@ -200,7 +200,7 @@ fn commit_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, Str
     let partition = args.number("partition")?;
     let offset = args.number("offset")?;
     let commit = CommitOffset { consumer_group, topic, partition, offset };
-    to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Commit(commit));
+    to.push::<triune_mq::internal::Txn>(Branch::Success, triune_mq::internal::Step::Commit(commit));
     Ok(Reply::Ok)
 }
 

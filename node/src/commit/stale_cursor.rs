@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use triune_member::{Handle, MemberClient};
-use triune_mq::store::end_offset;
-use triune_mq::{CommitOffset, Step};
+use triune_mq::internal::store::end_offset;
+use triune_mq::internal::{CommitOffset, Step};
 use triune_txn::global::{Branch, CursorQuery, CursorTxn, Cursors, Transaction};
 
 /// A cursor that holds a consumer's position in one partition.
@@ -25,7 +25,7 @@ impl Position {
     /// them, equal numbers would not tell which cursor belongs to which partition.
     pub(super) fn find(transaction: &Transaction) -> Option<Self> {
         let cursor_steps = transaction.get::<CursorTxn>()?.branch(Branch::Success);
-        let queue_steps = &transaction.get::<triune_mq::Txn>()?.success;
+        let queue_steps = &transaction.get::<triune_mq::internal::Txn>()?.success;
         // `TXN.ONCE` sets a cursor that expires.
         let advance = only(cursor_steps.iter().filter(|step| step.value.is_some() && step.ttl_ms.is_none()))?;
         let commit = only(queue_steps.iter().filter_map(Step::as_commit))?;

@@ -2,13 +2,13 @@
 
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, StepResult, Test};
-use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
-use triune_kv::mvcc::{KeyValue, OpResult, PutResult, Request};
-use triune_kv::store as kv;
+use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
+use triune_kv::internal::mvcc::{KeyValue, OpResult, PutResult, Request};
+use triune_kv::internal::store as kv;
 use triune_kv::testing::spans_stores;
 use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
-use triune_mq::store as mq;
+use triune_mq::internal::store as mq;
 use triune_transport::Nanos;
 use triune_txn::global::{Coordinator, Next, Now};
 
@@ -59,7 +59,9 @@ fn each_key_goes_to_its_store_and_may_contain_slashes() {
     };
     assert_eq!(*kv, then([Request::Put(put("row"))]));
     assert_eq!(cache.success, [Step::set(8, "a/b".into(), "v".into(), Some(60_000))]);
-    let record = |partition, key| triune_mq::Publish { partition, key, ..triune_mq::Publish::new("t", "v") }.into();
+    let record = |partition, key| {
+        triune_mq::internal::Publish { partition, key, ..triune_mq::internal::Publish::new("t", "v") }.into()
+    };
     assert_eq!(queue.success, [record(None, None), record(Some(3), Some("a/b".into()))]);
 }
 
@@ -166,14 +168,17 @@ fn both_grammars_make_the_same_steps() {
     ])
     .unwrap();
     assert_eq!(from_etcd.get::<cache_txn::Txn>().unwrap(), from_redis.get().unwrap());
-    assert_eq!(from_etcd.get::<triune_mq::Txn>().unwrap(), from_redis.get().unwrap());
+    assert_eq!(from_etcd.get::<triune_mq::internal::Txn>().unwrap(), from_redis.get().unwrap());
 }
 
 #[test]
 fn a_record_can_have_a_timestamp() {
     let transaction = translated(&["MQ.PRODUCE t  v TIMESTAMP 7 NOKEY"]).unwrap();
-    let record = triune_mq::Publish { timestamp_ms: Some(7), ..triune_mq::Publish::new("t", "v") };
-    assert_eq!(transaction.get::<triune_mq::Txn>().unwrap().success, [triune_mq::Step::Publish(record)]);
+    let record = triune_mq::internal::Publish { timestamp_ms: Some(7), ..triune_mq::internal::Publish::new("t", "v") };
+    assert_eq!(
+        transaction.get::<triune_mq::internal::Txn>().unwrap().success,
+        [triune_mq::internal::Step::Publish(record)]
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use triune_listener::requests::TraceContext;
-use triune_mq::{Step, Txn};
+use triune_mq::internal::{Step, Txn};
 use triune_txn::global::Transaction;
 
 /// Adds the header `traceparent` to each record of the transaction that has none.

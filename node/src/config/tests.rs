@@ -52,8 +52,8 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
         let Resolved { kv, limits, .. } = start(written).unwrap();
         [
             kv.quota_bytes,
-            limits.get(triune_kv::store::limits::BUFFER_BYTES),
-            limits.get(triune_mq::store::limits::PARTITIONS),
+            limits.get(triune_kv::internal::store::limits::BUFFER_BYTES),
+            limits.get(triune_mq::internal::store::limits::PARTITIONS),
         ]
     };
     assert_eq!(stats(&[("node.memory_budget", "64GiB")]), [2 << 30, 512 << 20, 100_000]);
@@ -67,8 +67,8 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
 fn only_an_internal_limit_can_be_overridden() {
     let key = "node.limit_overrides";
     let limits = start(&[(key, "etcd.calls_max=7,etcd.buffer_bytes_max=1GiB")]).unwrap().limits;
-    assert_eq!(limits.get(triune_kv::store::limits::CALLS), 7);
-    assert_eq!(limits.get(triune_kv::store::limits::BUFFER_BYTES), 1 << 30);
+    assert_eq!(limits.get(triune_kv::internal::store::limits::CALLS), 7);
+    assert_eq!(limits.get(triune_kv::internal::store::limits::BUFFER_BYTES), 1 << 30);
     rejected(&[(key, "etcd.calls_max")], key, "NAME=VALUE");
     rejected(&[(key, "etcd.calls_max=0")], key, "positive");
     rejected(&[(key, "etcd.calls=7")], key, "an internal limit");

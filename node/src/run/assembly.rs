@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use triune_cache::Mode;
-use triune_kv::api::EtcdConfig;
+use triune_kv::internal::api::EtcdConfig;
+use triune_kv::internal::api_of;
 use triune_listener::tls::Certificates;
 use triune_listener::{Exporter, Listeners, LocalSession, Protocol, http};
 use triune_member::host::{self, End, Host};
@@ -131,13 +132,13 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     let cache = add_cache(host, listeners, config).await?;
     let AllStores { etcd_extension, admin, commits } =
         all_stores::connect(host, listeners, config, cache.service().clone());
-    kv.api().set_extension(host, etcd_extension);
+    api_of(&kv).set_extension(host, etcd_extension);
     all_stores::audit_first_start(host, listeners)?;
 
     let exporter = listeners.exporter().clone();
     if let Some(port) = config.port(Listener::Etcd) {
         let pages = exporter.routes().merge(admin.etcd_port_routes());
-        triune_kv::api::listen(host, listeners, port.addr, &port.advertise, kv.api(), pages).await?;
+        triune_kv::internal::api::listen(host, listeners, port.addr, &port.advertise, api_of(&kv), pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
@@ -158,7 +159,7 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
         shared_settings: config.shared_settings().into(),
         peer_scheme: listeners.peer_scheme(),
     };
-    Ok(triune_kv::add_with(host, listeners, &config.kv, api)?)
+    Ok(triune_kv::internal::add_with(host, listeners, &config.kv, api)?)
 }
 
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_mq::Client> {

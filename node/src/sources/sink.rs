@@ -21,7 +21,7 @@ use triune_listener::login::Logins;
 use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
 use triune_member::api::{Call as MemberCall, RequestError};
 use triune_member::users::{Account, Accounts, Principal};
-use triune_mq::store::{self as mq, MqStore};
+use triune_mq::internal::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
 use triune_txn::source::{Call, Outcome, Sink};
 

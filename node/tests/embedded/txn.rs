@@ -14,8 +14,8 @@ use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
 use triune_member::api::{Call, Consistency};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::users::{self, Permission, Role, User};
-use triune_mq::CommitOffset;
-use triune_mq::store::{end_offset, requests};
+use triune_mq::internal::CommitOffset;
+use triune_mq::internal::store::{end_offset, requests};
 use triune_node::codec::Json;
 use triune_node::{
     Client, Consumer, Error, ErrorKind, FailedGuard, LocalCluster, LocalClusterBuilder, Node, Outcome, PlainStore,
@@ -179,7 +179,7 @@ async fn an_offset_that_moves_back_repeats_no_record_until_it_is_forgotten() {
 
     let first = CommitOffset { consumer_group: "billing".into(), topic: "input".into(), partition: 0, offset: 0 };
     let mut reset = Transaction::default();
-    reset.push::<triune_mq::Txn>(Branch::Success, first.into());
+    reset.push::<triune_mq::internal::Txn>(Branch::Success, first.into());
     reset.commit(cluster.member_client(0), None).await.unwrap();
     let records = take(input.consumer("billing").await.unwrap(), 2).await;
     assert!(matches!(failed_guard(process(&records[0])).await, FailedGuard::Consume { next_offset: 2, .. }));

@@ -1,11 +1,12 @@
 //! When a member flushes, and what it does if its store file is slower than its log.
 
 use triune_cache::{Batch, store as cache};
-use triune_kv::mvcc::CompactOp;
-use triune_kv::store as kv;
+use triune_kv::internal::mvcc::CompactOp;
+use triune_kv::internal::store as kv;
 use triune_member::api::Call;
 use triune_member::testing::MemberLimits;
-use triune_mq::{Append, NewTopic, RawRecord, store as mq};
+use triune_mq::RawRecord;
+use triune_mq::internal::{Append, NewTopic, store as mq};
 use triune_transport::{Channel, Nanos};
 
 use super::kit::{Cluster, put};

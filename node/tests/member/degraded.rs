@@ -2,7 +2,7 @@
 
 use triune_cache::{Batch, Budget, store as cache};
 use triune_consensus::{MachineInput, Role};
-use triune_kv::store::{self as kv, KvReply, StreamId, WatchRequest};
+use triune_kv::internal::store::{self as kv, KvReply, StreamId, WatchRequest};
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Condition, Request, RequestError};
 use triune_member::testing::MemberLimits;

@@ -8,8 +8,8 @@ use triune_consensus::{
     Config, Configuration, Entry, Index, IoSeq, Machine, MachineEffect, MachineInput, Position, Recovered, Role,
     SnapshotDescriptor,
 };
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, StreamId, WatchRequest};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{
     Call, Consistency, Fatal, Flush, Header, Output, Request, RequestError, RequestId, StoreFile, WaitPolicy,
 };

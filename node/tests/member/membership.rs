@@ -1,7 +1,7 @@
 //! Moving the leadership, and adding, replacing, promoting and removing members.
 
 use triune_consensus::MachineInput;
-use triune_kv::store as kv;
+use triune_kv::internal::store as kv;
 use triune_member::api::*;
 use triune_member::system;
 use triune_member::testing::MemberLimits;

@@ -3,13 +3,13 @@
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::MachineInput;
-use triune_kv::{mvcc, store as kv};
+use triune_kv::internal::{mvcc, store as kv};
 use triune_member::api::Consistency;
 use triune_member::api::*;
 use triune_member::store::Rng;
 use triune_member::testing::MemberLimits;
 use triune_member::users::{Op, Permission, Principal, Role, User};
-use triune_mq::{CommitOffset, Publish, store as mq};
+use triune_mq::internal::{CommitOffset, Publish, store as mq};
 use triune_transport::Nanos;
 
 use super::kit::*;
@@ -54,7 +54,7 @@ fn a_transaction_needs_the_permissions_in_each_store_and_each_branch() {
     };
     let entry = Txn::new(vec![], vec![Step::set(8, "set".into(), "v".into(), None)], vec![Step::get(8, "got".into())]);
     let offset = CommitOffset { consumer_group: "billing".into(), topic: "input".into(), partition: 0, offset: 1 };
-    let event = triune_mq::Txn {
+    let event = triune_mq::internal::Txn {
         success: vec![Publish::new("t", "v").into()],
         failure: vec![offset.into()],
         ..Default::default()

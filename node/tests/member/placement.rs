@@ -7,11 +7,12 @@ use triune_member::ProtocolKind;
 use triune_member::api::{self, Call, Consistency, Request, RequestError};
 use triune_member::placement::{FIRST_DATA_GROUP, PlacementStatus, Throttle, Wait};
 use triune_member::testing::MemberLimits;
-use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::transaction::{self, Action, Producer};
+use triune_mq::internal::{Append, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Txn};
 use triune_mq::testing::remote_arrival;
-use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, RawRecord, Txn};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::DiskSpace;
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 

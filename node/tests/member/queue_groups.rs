@@ -2,10 +2,11 @@
 
 use triune_member::api::Consistency;
 use triune_member::api::*;
-use triune_mq::store::{Op, Query, QueueReply};
-use triune_mq::transaction::{self, Action, Producer, Sender};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::transaction::{self, Action, Producer, Sender};
+use triune_mq::internal::{Append, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Txn};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, RawRecord, Sequence, Txn};
+use triune_mq::{Batch, RawRecord, Sequence};
 use triune_transport::{GroupId, Nanos};
 
 use super::kit::*;

@@ -3,10 +3,11 @@
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::placement::{FIRST_DATA_GROUP, Throttle};
-use triune_mq::store::{Op, Query, QueueReply};
-use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::transaction::{self, Action, Producer, Sender, TransactionReply};
+use triune_mq::internal::{Append, Fetch, FetchPartition, NewTopic, Plan as _};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan as _, RawRecord, Sequence};
+use triune_mq::{Batch, RawRecord, Sequence};
 use triune_transport::Nanos;
 
 use super::kit::Cluster;

@@ -1,15 +1,16 @@
 //! A new cluster that begins with the rows of another one.
 
 use triune_consensus::Configuration;
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, KvReply, StreamId};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, KvReply, StreamId};
 use triune_member::ClusterVersion;
 use triune_member::api::{AlarmAction, AlarmKind, Call, Consistency, Fatal};
 use triune_member::format::restore::{Rewind, detach};
 use triune_member::format::snapshot;
 use triune_member::testing::{MemberError, MemberLimits, attach};
-use triune_mq::store::{Op, QueueReply};
-use triune_mq::{Append, Batch, NewTopic, RawRecord};
+use triune_mq::internal::store::{Op, QueueReply};
+use triune_mq::internal::{Append, NewTopic};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 

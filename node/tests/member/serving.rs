@@ -1,8 +1,8 @@
 //! Writes, reads, leases and watches under lost messages, restarts and full disks.
 
 use triune_consensus::MachineInput;
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, KvError, StreamId, WatchRequest};
 use triune_kv::testing::WATCH_CREDIT_BYTES;
 use triune_member::api::*;
 use triune_member::api::{Consistency, WaitPolicy};

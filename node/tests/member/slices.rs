@@ -1,8 +1,8 @@
 //! Long reads, large writes and watches that catch up do not block a member. These tests count turns, not time.
 
 use triune_consensus::{Machine as _, MachineInput};
-use triune_kv::mvcc::{self, RangeOp, SortOrder, SortTarget};
-use triune_kv::store::{self as kv, KvError, StreamId, WatchRequest};
+use triune_kv::internal::mvcc::{self, RangeOp, SortOrder, SortTarget};
+use triune_kv::internal::store::{self as kv, KvError, StreamId, WatchRequest};
 use triune_member::api::Consistency;
 use triune_member::api::*;
 use triune_transport::{Channel, Nanos};

@@ -1,13 +1,14 @@
 //! Full disks, full memory and quotas: which writes are rejected, and how the cluster recovers.
 
 use triune_consensus::{MachineInput, Role};
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, WatchRequest};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, WatchRequest};
 use triune_member::api::*;
 use triune_member::limits::memory::{MemoryBudget, MemoryUse};
 use triune_member::testing::MemberLimits;
-use triune_mq::store::Op;
-use triune_mq::{Append, Batch, NewTopic, RawRecord, TopicChange};
+use triune_mq::internal::store::Op;
+use triune_mq::internal::{Append, NewTopic, TopicChange};
+use triune_mq::{Batch, RawRecord};
 use triune_storage::DiskSpace;
 use triune_transport::{Channel, Nanos, NodeId};
 

@@ -1,7 +1,7 @@
 //! What a group guarantees to every store, shown with the example store.
 
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, KvError};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, KvError};
 use triune_member::api::*;
 use triune_member::store::Ops;
 use triune_transport::{Channel, GroupId, Nanos};

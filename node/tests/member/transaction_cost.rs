@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use triune_cache::txn as cache_txn;
-use triune_kv::mvcc;
+use triune_kv::internal::mvcc;
 use triune_member::api::Call;
 use triune_txn::global::Participant as _;
 
@@ -62,8 +62,9 @@ fn order(number: u64, value: &Bytes) -> Call {
     let set = cache_txn::Step::set(0, key.clone(), value.clone(), None);
     let entry = cache_txn::Txn { success: vec![set], ..Default::default() };
 
-    let publish = triune_mq::Publish { key: Some(key), ..triune_mq::Publish::new("orders", value.clone()) };
-    let record = triune_mq::Txn { success: vec![publish.into()], ..Default::default() };
+    let publish =
+        triune_mq::internal::Publish { key: Some(key), ..triune_mq::internal::Publish::new("orders", value.clone()) };
+    let record = triune_mq::internal::Txn { success: vec![publish.into()], ..Default::default() };
     Call::commit(vec![row.into_op(), entry.into_op(), record.into_op()])
 }
 

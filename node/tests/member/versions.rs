@@ -138,9 +138,9 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
     let stores = [
         operations::<SystemStore>,
-        operations::<triune_kv::store::KvStore>,
+        operations::<triune_kv::internal::store::KvStore>,
         operations::<triune_cache::store::CacheStore>,
-        operations::<triune_mq::store::MqStore>,
+        operations::<triune_mq::internal::store::MqStore>,
         operations::<triune_txn::global::Cursors>,
         operations::<triune_cache::store::CacheDecisions>,
     ];

@@ -1,6 +1,6 @@
 //! A plain store in transactions: its veto under faults, and a replica that cannot decode its writes.
 
-use triune_kv::{mvcc, store as kv};
+use triune_kv::internal::{mvcc, store as kv};
 use triune_member::api::{Call, Fatal, RequestId};
 use triune_member::codec::Json;
 use triune_member::store::{Op, Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};

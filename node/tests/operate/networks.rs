@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use triune_member::Handle;
 use triune_member::host::{Host, Running};
-use triune_mq::NewTopic;
-use triune_mq::store::{MqStore, Op, Query, QueueReply};
+use triune_mq::internal::NewTopic;
+use triune_mq::internal::store::{MqStore, Op, Query, QueueReply};
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
 use triune_transport::tcp::TcpNetwork;

@@ -12,14 +12,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use triune_member::api::{Call, RequestError, RequestId, Time};
-use triune_mq::Setting::*;
-use triune_mq::store::{Op, QueueReply};
+use triune_mq::internal::Setting::*;
+use triune_mq::internal::store::{Op, QueueReply};
+use triune_mq::internal::{
+    Append, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Settings, TopicChange,
+};
 use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{SimTask, clean};
-use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, RawRecord, Sequence, Settings,
-    TopicChange,
-};
+use triune_mq::{Batch, RawRecord, Sequence};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, KvError};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, KvError};
 use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::system;
 use triune_sim::Rng;

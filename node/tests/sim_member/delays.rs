@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
-use triune_mq::store::{Query, QueueReply};
+use triune_mq::internal::store::{Query, QueueReply};
+use triune_mq::internal::{NewTopic, Plan, QueueError, Setting, Settings};
 use triune_mq::testing::tasks::{SimTask, schedule};
-use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, RawRecord, Setting, Settings, partition_for_key};
+use triune_mq::{DELIVER_AT_HEADER, RawRecord, partition_for_key};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 

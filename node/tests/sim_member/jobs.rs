@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_mq::RawRecord;
-use triune_mq::share::{AcknowledgeType, Rules};
+use triune_mq::internal::share::{AcknowledgeType, Rules};
 use triune_sim::Counters;
 
 use crate::pipeline::{Pipeline, Place, RowsByGroup, group_of, number_in};

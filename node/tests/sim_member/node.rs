@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
-use triune_kv::store::StreamId;
+use triune_kv::internal::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::format::applied_state::applied_descriptor;
@@ -63,7 +63,7 @@ pub struct Node {
     /// Its advertised peer address.
     pub addr: String,
     pub drained: bool,
-    pub bucket: Option<Arc<dyn triune_mq::Bucket>>,
+    pub bucket: Option<Arc<dyn triune_mq::internal::Bucket>>,
     /// The term and the end of the lease under which its cache would serve.
     pub leases: BTreeMap<GroupId, Option<(u64, Nanos)>>,
     /// The voters in the member table at the last check, if it had any.

@@ -13,14 +13,14 @@ use bytes::Bytes;
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
-use triune_kv::{mvcc, store as kv};
+use triune_kv::internal::{mvcc, store as kv};
 use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Request, RequestError, RequestId};
 use triune_member::store::Query;
 
-use triune_mq::{
-    Batch, CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq,
-    wire,
+use triune_mq::internal::{
+    CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq,
 };
+use triune_mq::{Batch, wire};
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
 use triune_sim::{Counters, Rng};
 use triune_transport::{GroupId, Nanos};
@@ -269,7 +269,7 @@ fn place(order: u64) -> Call {
 
     let offset = CommitOffset { consumer_group: topic(order), topic: topic(order), partition: 0, offset: order as i64 };
     let success = vec![Publish::new(&topic(order), key(order)).into(), offset.into()];
-    let event = triune_mq::Txn { success, ..Default::default() };
+    let event = triune_mq::internal::Txn { success, ..Default::default() };
     Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()])
 }
 

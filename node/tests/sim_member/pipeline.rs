@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId};
-use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::{Append, Fetch, FetchPartition, Fetched, NewTopic, Plan, TopicDescription};
 use triune_mq::testing::Queue;
-use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, RawRecord, TopicDescription};
+use triune_mq::{Batch, RawRecord};
 use triune_sim::Rng;
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId};
-use triune_mq::store::{Op, Query, QueueReply};
-use triune_mq::testing::Queue;
-use triune_mq::{
-    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan,
-    Publish, QueueError, QuotaChange, QuotaKey, RawRecord, Sequence, Setting, Txn,
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::{
+    Append, BrokerChange, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish, QueueError,
+    QuotaChange, QuotaKey, Setting, Txn,
 };
+use triune_mq::testing::Queue;
+use triune_mq::{Batch, Compression, RawRecord, Sequence};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::{GroupId, Nanos};

@@ -17,14 +17,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use triune_member::api::{Call, Consistency, RequestError, RequestId};
-use triune_mq::share::AcknowledgeType::{Accept, Reject, Release, Renew};
-use triune_mq::share::{
+use triune_mq::Batch;
+use triune_mq::internal::share::AcknowledgeType::{Accept, Reject, Release, Renew};
+use triune_mq::internal::share::{
     self, Ack, Acknowledge, AcknowledgeType, Acquire, Availability, Copies, GroupSettings, LockHolder, Offer, Op,
     PartitionAcks, Poll, Remainder, Rules, Start,
 };
-use triune_mq::store::{self as mq, Query, QueueReply, ShareQuery};
+use triune_mq::internal::store::{self as mq, Query, QueueReply, ShareQuery};
+use triune_mq::internal::{NewTopic, Plan, QueueError, Setting, Settings};
 use triune_mq::wire::{AcquiredRecords, ErrorCode};
-use triune_mq::{Batch, NewTopic, Plan, QueueError, Setting, Settings};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 

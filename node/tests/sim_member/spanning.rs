@@ -21,7 +21,7 @@ use bytes::Bytes;
 use triune_cache::partition::{self, SlotMap, Span};
 use triune_cache::store::Op;
 use triune_cache::txn::{Compare, Step, Test, Txn};
-use triune_kv::mvcc;
+use triune_kv::internal::mvcc;
 use triune_member::api::{Call, FIRST_GROUP, Header, Reply, RequestError, RequestId, WaitPolicy};
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};

@@ -17,15 +17,15 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
-use triune_mq::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
-use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::internal::Setting::{Group, LocalRetentionBytes, RemoteStorageEnable};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::{
+    Append, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError,
+    Settings, tier,
+};
 use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{BucketRequest, Finding, SimTask, TaskError, Visitor, check_bucket, update_bucket};
-use triune_mq::tier;
-use triune_mq::{
-    Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, OffsetQuery, OffsetTarget, Plan,
-    QueueError, RawRecord, Sequence, Settings,
-};
+use triune_mq::{Batch, RawRecord, Sequence};
 use triune_sim::{Counters, Rng};
 
 use triune_transport::GroupId;

@@ -16,17 +16,15 @@ use std::sync::Arc;
 
 use triune_member::api::{Call, Consistency, Output, RequestError, RequestId};
 use triune_member::store::Ops;
-use triune_mq::store::{Op, Query, QueueReply};
+use triune_mq::internal::store::{Op, Query, QueueReply};
+use triune_mq::internal::transaction::{self, Action, Producer, Sender};
+use triune_mq::internal::{Append, Fetch, FetchPartition, NewTopic, Placement, Plan, QueueError, consumer_group};
 use triune_mq::testing::Queue;
 use triune_mq::testing::routing::{self, Join, JoinStep};
 use triune_mq::testing::stamping::{Connection, Progress};
 use triune_mq::testing::tables;
-use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
-use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, QueueError, RawRecord, Sequence,
-    consumer_group,
-};
+use triune_mq::{Batch, CommittedFilter, RawRecord, Sequence};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;

@@ -3,12 +3,12 @@
 #![allow(dead_code, reason = "two test programs share this file")]
 
 use triune_cache::store::{self as cache, CacheStore};
-use triune_kv::store::{self as kv, KvStore};
+use triune_kv::internal::store::{self as kv, KvStore};
 use triune_member::api::{self, Call, Consistency, GroupStatus, Status};
 use triune_member::store::{Engine, Query};
 use triune_member::testing::Member;
 use triune_member::{StoreList, system};
-use triune_mq::store::{self as mq, MqStore};
+use triune_mq::internal::store::{self as mq, MqStore};
 
 /// [`api::Reply`], with a variant for each store.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,7 +5,7 @@
 //! uses the bucket.
 
 use triune_member::api::{Call, Time};
-use triune_mq::store::Op;
+use triune_mq::internal::store::Op;
 use triune_mq::testing::tasks::{BucketRequest, IoRequest, SimTask};
 use triune_sim::Rng;
 

@@ -5,11 +5,10 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use triune_mq::internal::{Append, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, Setting, Settings};
 use triune_mq::testing::tables::{self, RECORDS};
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{
-    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, RawRecord, Setting, Settings,
-};
+use triune_mq::{Batch, RawRecord};
 use triune_sim::{Counters, Rng};
 use triune_storage::{Disk as _, Fate, MemDisk, MemStore, OrderedStore, StoreBatch, Table};
 

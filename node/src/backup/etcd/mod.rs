@@ -12,8 +12,8 @@ use std::ops::Bound::Unbounded;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
-use triune_kv::mvcc::{LeaseRow, MetaRow, Revision, etcd_rows};
-use triune_kv::store::TABLES;
+use triune_kv::internal::mvcc::{LeaseRow, MetaRow, Revision, etcd_rows};
+use triune_kv::internal::store::TABLES;
 use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 use triune_member::users::Accounts;

@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-use triune_kv::api::{NAME_HEADER, SETTING_HEADER, is_status_of};
+use triune_kv::internal::api::{NAME_HEADER, SETTING_HEADER, is_status_of};
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{

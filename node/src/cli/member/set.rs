@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
-use triune_kv::api::is_status_of;
+use triune_kv::internal::api::is_status_of;
 use triune_kv::pb::etcdserverpb::{Member, MemberAddRequest, MemberRemoveRequest};
 use triune_member::api::RequestError;
 

@@ -2,7 +2,7 @@
 //!
 //! The client stays with one member while that works, because any member serves the partitions that it stores. Some
 //! partitions are stored only on some members, so [`Client::at_replicas`] retries a rejected partition on its other
-//! replicas. `triune_mq::calls` builds the requests, as it does for the typed client.
+//! replicas. `triune_mq::internal::calls` builds the requests, as it does for the typed client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use triune_listener::blocking::{Endpoint, Stream};
-use triune_mq::calls::{self, EARLIEST, IfMissing, LATEST};
+use triune_mq::internal::calls::{self, EARLIEST, IfMissing, LATEST};
 use triune_mq::wire::{
     Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, MetadataRequest,
     MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,

@@ -10,8 +10,9 @@ use anyhow::Context as _;
 use clap::Args;
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
+use triune_mq::internal::calls;
 use triune_mq::wire::{FetchPartition, FetchTopic};
-use triune_mq::{Batch, RawRecord, calls};
+use triune_mq::{Batch, RawRecord};
 
 use super::client::{Brokers, Client, Partition, Rejected, may_succeed_elsewhere, select_partitions};
 use super::json;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
-use triune_mq::calls::{self, PRODUCE_BYTES_MAX};
+use triune_mq::internal::calls::{self, PRODUCE_BYTES_MAX};
 use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData};
 use triune_mq::{BATCH_BYTES_MAX, RawRecord, Sequence, partition_for_key};
 

@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use ring::rand::{SystemRandom, generate};
 use serde_json::Value;
 use tonic::{Response, Status};
-use triune_kv::api::is_status_of;
+use triune_kv::internal::api::is_status_of;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::{
     AuthNameRequest, AuthRequest, AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,

@@ -18,7 +18,7 @@ use triune_member::recovery::backup::BackupError;
 use triune_member::store::Ops;
 use triune_member::testing::{BackupContext, BackupRequest, SimBackups};
 use triune_member::{Topology, View};
-use triune_mq::store as mq;
+use triune_mq::internal::store as mq;
 use triune_sim::{Counters, Rng};
 use triune_storage::{MemDisk, StateFile};
 use triune_transport::{GroupId, Nanos, NodeId};

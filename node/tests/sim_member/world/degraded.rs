@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::{MachineInput, Role, SnapshotOp};
-use triune_kv::store as kv;
+use triune_kv::internal::store as kv;
 use triune_member::api::{Call, Request, RequestError, RequestId};
 
 use triune_sim::{Fault, NetConfig, Ppm, Topology};

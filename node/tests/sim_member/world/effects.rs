@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_consensus::{MachineEffect, MachineInput, Role};
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, WatchRequest};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, WatchRequest};
 use triune_member::api::{Consistency, Fatal, Header, Output, Request, RequestError, RequestId};
 use triune_sim::checker::order::Revision;
 use triune_sim::{Delivery, NetEvent};

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use triune_consensus::MachineInput;
-use triune_kv::mvcc;
-use triune_kv::store::{self as kv, WatchRequest};
+use triune_kv::internal::mvcc;
+use triune_kv::internal::store::{self as kv, WatchRequest};
 use triune_member::api::{Call, Request, RequestId};
 
 use triune_member::testing::Member;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_kv::store::{self as kv, StreamId, WatchRequest};
+use triune_kv::internal::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, RequestId};
 use triune_member::system::MemberRecord;
 use triune_sim::{Counters, Fault, NetConfig, Ppm, Topology};

@@ -7,7 +7,7 @@
 use triune_storage::{Index, StoreError};
 
 use super::budget::Budget;
-use super::error::{ApplyError, CompactError, LeaseGrantError, PutError};
+use super::error::{ApplyError, CompactError, LeaseGrantError, NoRejection, PutError};
 use super::op::{CompactOp, LeaseCheckpointOp, LeaseGrantOp, LeaseId, PutOp};
 use super::outcome::{Applied, CompactResult, Events, LeaseCheckpointResult, LeaseGrantResult, PutResult};
 use super::store::{Store, Write};
@@ -15,7 +15,7 @@ use super::store::{Store, Write};
 use super::{error::LeaseRevokeError, op::LeaseRevokeOp, outcome::LeaseRevokeResult, write::RevokeWrite};
 #[cfg(feature = "testing")]
 use super::{
-    error::{NoRejection, TxnError},
+    error::TxnError,
     op::{DeleteRangeOp, TxnOp},
     outcome::{DeleteRangeResult, TxnResult},
     write::{DeleteWrite, TxnWrite, WriteStep},

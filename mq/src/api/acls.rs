@@ -10,12 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use triune_listener::login::Logins;
 use triune_member::api::{AuthError, RequestError};
 use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
 
-use super::KafkaApi;
+use super::Shared;
 use super::auditing::{change_of_permissions, describe_acl};
 use super::errors::Rejection;
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, CLUSTER_NAME, Permissions};
 use super::recording::record_changes;
 use crate::store::permissions::{ACL_NAMESPACE, Acl, ResourceType};
@@ -23,6 +25,13 @@ use crate::wire::{
     AclBinding, AclDescription, AclFilter, AclResult, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilterResult,
     DeleteAclsRequest, DeleteAclsResponse, DeletedAcl, DescribeAclsResource, DescribeAclsResponse, ErrorCode,
 };
+
+/// Translates between Kafka's ACLs and the roles of the user table.
+#[derive(Debug)]
+pub(super) struct AclsHandler {
+    metrics: Arc<KafkaMetrics>,
+    logins: Logins,
+}
 
 /// An ACL of one user.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +43,11 @@ struct Entry<'a> {
     other_role: Option<&'a str>,
 }
 
-impl KafkaApi {
+impl AclsHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self { metrics: Arc::clone(&shared.metrics), logins: shared.logins.clone() }
+    }
+
     pub(super) async fn create_acls(
         &self,
         permissions: &Permissions,
@@ -60,7 +73,7 @@ impl KafkaApi {
 
         let results = checks.into_iter().zip(&request.creations).map(|(user, binding)| {
             let (error_code, error_message) =
-                self.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
+                self.metrics.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
             audit(binding, error_code);
             AclResult { error_code, error_message }
         });
@@ -85,7 +98,7 @@ impl KafkaApi {
             let acls = acls.into_iter().map(describe).collect();
             DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
         });
-        let (error_code, error_message) = self.outcome(accounts);
+        let (error_code, error_message) = self.metrics.outcome(accounts);
         DescribeAclsResponse { throttle_time_ms: 0, error_code, error_message, resources: resources.collect() }
     }
 
@@ -111,7 +124,7 @@ impl KafkaApi {
         }
 
         let deleted = |entry: &Entry<'_>| {
-            let (error_code, error_message) = self.outcome(match entry.other_role {
+            let (error_code, error_message) = self.metrics.outcome(match entry.other_role {
                 Some(role) => Err(Rejection::new(
                     ErrorCode::INVALID_REQUEST,
                     format!("this ACL is granted by role {role}; change the role, or revoke it from the user"),
@@ -136,7 +149,7 @@ impl KafkaApi {
         };
 
         let results = found.iter().map(|entries| {
-            let (error_code, error_message) = self.outcome(accounts.clone());
+            let (error_code, error_message) = self.metrics.outcome(accounts.clone());
             DeleteAclsFilterResult { error_code, error_message, matching_acls: entries.iter().map(deleted).collect() }
         });
         DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }

@@ -1,28 +1,22 @@
-//! Validates replication factors and replica assignments, and serves AlterPartitionReassignments.
+//! Validates replication factors and replica assignments.
 //!
 //! No records move: a partition stays in its group. A reassignment only changes which replicas are listed
 //! (`listing.rs`), so it completes immediately. A replication factor above the real number of copies is rejected,
 //! because it would overstate durability.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use triune_member::placement::DATA_VOTERS;
 
-use super::KafkaApi;
 use super::errors::Rejection;
-use super::partitions::AlterMode;
-use super::permissions::{AclOperation, Permissions};
-use crate::wire::{
-    AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreatableTopic, CreatePartitionsTopic,
-    ErrorCode, ReassignablePartition, ReassignedPartition, ReassignedTopic,
-};
-use crate::{Assignment, QueueError, Replication, TopicChange, TopicDescription};
+use crate::wire::{CreatableTopic, CreatePartitionsTopic, ErrorCode, ReassignablePartition};
+use crate::{Assignment, QueueError, Replication, TopicDescription};
 
 /// The replicas that the cluster can give a partition.
 pub(super) struct Capacity {
     /// The ids of all started members, including those that are down.
-    brokers: BTreeSet<i32>,
-    has_data_groups: bool,
+    pub(super) brokers: BTreeSet<i32>,
+    pub(super) has_data_groups: bool,
 }
 
 impl Capacity {
@@ -93,7 +87,7 @@ impl Capacity {
     }
 
     /// Checks one partition of AlterPartitionReassignments. `factor` is the number of replicas that it must keep.
-    fn reassignment(
+    pub(super) fn reassignment(
         &self,
         topic: &TopicDescription,
         wanted: &ReassignablePartition,
@@ -121,64 +115,6 @@ impl Capacity {
         }
         check_factor(brokers.len(), copies).map_err(|rejection| invalid(rejection.message))?;
         Ok(Assignment { partition, brokers: brokers.to_vec() })
-    }
-}
-
-impl KafkaApi {
-    pub(super) fn capacity(&self) -> Capacity {
-        let topology = self.member_client.topology();
-        let topology = topology.borrow();
-        let started = topology.members.iter().filter(|member| member.is_started());
-        Capacity {
-            brokers: started.map(|member| member.ordinal.cast_signed()).collect(),
-            has_data_groups: topology.placement.data_groups() > 0,
-        }
-    }
-
-    pub(super) async fn reassign_partitions(
-        &self,
-        permissions: &Permissions,
-        request: AlterPartitionReassignmentsRequest,
-    ) -> AlterPartitionReassignmentsResponse {
-        let allow_replication_factor_change = request.allow_replication_factor_change;
-        let mut response =
-            AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..Default::default() };
-        if let Err(code) = permissions.cluster(AclOperation::Alter) {
-            response.error_code = self.metrics.count(code);
-            return response;
-        }
-
-        let mut wanted = BTreeMap::<String, Vec<ReassignablePartition>>::new();
-        for topic in request.topics {
-            wanted.entry(topic.name).or_default().extend(topic.partitions);
-        }
-        // As in Kafka, permission to alter the cluster covers every topic.
-        let found = self.find_topics(&Permissions::All, &Vec::from_iter(wanted.keys().cloned())).await;
-        let capacity = self.capacity();
-        let mut checks = Vec::new();
-        let mut changes = Vec::new();
-        for (topic, (name, partitions)) in found.into_iter().zip(&wanted) {
-            let assigned = topic.as_ref().map(|topic| topic.replication.assigned()).unwrap_or_default();
-            let check = |wanted: &ReassignablePartition| {
-                let topic = topic.as_ref().map_err(Rejection::clone)?;
-                let factor = assigned.get(&wanted.partition_index).map_or_else(|| capacity.factor_of(topic), Vec::len);
-                capacity.reassignment(topic, wanted, (!allow_replication_factor_change).then_some(factor))
-            };
-            let checked: Vec<_> = partitions.iter().map(check).collect();
-            let assignments = checked.iter().flatten().cloned().collect();
-            changes.push(topic.map(|_| TopicChange { name: name.clone(), assignments, ..TopicChange::default() }));
-            checks.push(checked);
-        }
-
-        let results = self.alter_topics(changes, AlterMode::Apply).await;
-        for (((name, partitions), checked), result) in wanted.into_iter().zip(checks).zip(results) {
-            let partitions = partitions.iter().zip(checked).map(|(wanted, check)| {
-                let (error_code, error_message) = self.outcome(check.and(result.as_ref().map_err(Rejection::clone)));
-                ReassignedPartition { partition_index: wanted.partition_index, error_code, error_message }
-            });
-            response.responses.push(ReassignedTopic { name, partitions: partitions.collect() });
-        }
-        response
     }
 }
 

@@ -3,26 +3,46 @@
 //! The audit log is a separate store, so its entries do not count against the queue's limits. Each kind of entry is one
 //! partition. A record has no key, and its value is the entry's JSON.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::time::sleep;
 use triune_listener::requests::{AuditEntry, AuditFrom, AuditKind, AuditLog, AuditPage, AuditQuery};
+use triune_member::MemberClient;
 use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 
-use super::KafkaApi;
+use super::Shared;
 use super::errors::{Kind, Rejection};
+use super::fetch::fetched;
+use super::metrics::KafkaMetrics;
 use super::offsets_topic::ViewFetch;
 use super::permissions::{AclOperation, Permissions};
 use crate::wire::{FetchPartition, FetchResponse, FetchableTopicResponse};
 use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, RawRecord};
 
-impl KafkaApi {
+/// Reads the entries of the audit log as the records of a topic.
+#[derive(Debug)]
+pub(super) struct AuditTopic {
+    member_client: Arc<MemberClient>,
+    metrics: Arc<KafkaMetrics>,
+}
+
+impl AuditTopic {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self { member_client: Arc::clone(&shared.member_client), metrics: Arc::clone(&shared.metrics) }
+    }
+
     /// Adds the view's partitions to `response`.
     pub(super) async fn fetch_audit(&self, permissions: &Permissions, fetch: ViewFetch, response: &mut FetchResponse) {
         let ViewFetch { topic, bytes_max, wait } = fetch;
         let share = bytes_max / topic.partitions.len().max(1);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
-            partitions.push(self.fetched(wanted.partition, self.read_audit(permissions, wanted, share).await));
+            partitions.push(fetched(
+                &self.metrics,
+                wanted.partition,
+                self.read_audit(permissions, wanted, share).await,
+            ));
         }
         if partitions.iter().all(|partition| partition.records.0.is_empty()) {
             sleep(wait).await;

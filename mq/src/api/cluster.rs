@@ -1,22 +1,192 @@
-//! Finds the members that host a group, and rejects data group requests that this member cannot serve.
+//! The members as this one sees them, and the checks that reject a request which it cannot serve.
 //!
-//! This file uses only the placement table and the leaders' announcements, so it does not wake quiescent groups.
-//! Metadata calls `data_leader` and `replica_hosts`, and the other handlers call the checks.
+//! This file uses only the topology and the leaders' announcements. It makes no call, so it does not wake quiescent
+//! groups.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
-use triune_member::Topology;
+use triune_listener::HostPort;
 use triune_member::api::RequestError;
 use triune_member::placement::{DATA_VOTERS, Row, is_data_group};
 use triune_member::system::MemberRecord;
+use triune_member::{MemberClient, Topology};
 use triune_transport::{GroupId, NodeId};
 
-use super::KafkaApi;
+use super::assignments::Capacity;
+use super::embedded;
 use super::listing::{ReplicaHost, ReplicaHosts, State};
+use super::progress::Progress;
+use crate::wire::{ApiVersionsRequest, ErrorCode, MetadataResponseBroker};
 
-impl KafkaApi {
+/// What this member knows of the others: who is reachable, who leads and who hosts each group.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    member_client: Arc<MemberClient>,
+    /// The progress of all members' replicas, which determines the ISR.
+    replica_progress: Arc<Progress>,
+    /// The address of this member's port, once one is open.
+    advertise: OnceLock<HostPort>,
+    zone: Option<String>,
+    /// The data groups without a known leader, and since when.
+    leaderless: Mutex<BTreeMap<GroupId, Instant>>,
+    /// When the queue was added.
+    opened: Instant,
+}
+
+impl Cluster {
+    pub(super) fn new(member_client: Arc<MemberClient>, replica_progress: Arc<Progress>, zone: Option<String>) -> Self {
+        Self {
+            member_client,
+            replica_progress,
+            advertise: OnceLock::new(),
+            zone,
+            leaderless: Mutex::default(),
+            opened: Instant::now(),
+        }
+    }
+
+    /// Sets the address of this member's broker, unless it has one. Returns the address that counts.
+    pub(super) fn advertise(&self, addr: &HostPort) -> &HostPort {
+        self.advertise.get_or_init(|| addr.clone())
+    }
+
+    /// Returns the address of this member's broker, or `None` if no port is open.
+    pub(super) fn advertised(&self) -> Option<&HostPort> {
+        self.advertise.get()
+    }
+
+    /// Returns this member's zone, which is its rack for Kafka.
+    pub(super) fn zone(&self) -> Option<&str> {
+        self.zone.as_deref()
+    }
+
+    /// Returns a number that rises every second. Without a leader, the members are advertised round-robin by it.
+    pub(super) fn turn(&self) -> usize {
+        self.opened.elapsed().as_secs() as usize
+    }
+
+    /// Returns the group's leader, if it is known and connected.
+    pub(super) fn known_leader(&self, group: GroupId) -> Option<NodeId> {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
+    }
+
+    /// The number of members that have synced each acknowledged record of a new topic.
+    pub(super) fn majority(&self) -> usize {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        let voters = topology.members.iter().filter(|member| !member.learner).count();
+        // The placement table is used once data groups exist. New topics then go to those.
+        let replicas = if topology.placement.has_data_groups() { voters.min(DATA_VOTERS) } else { voters };
+        replicas / 2 + 1
+    }
+
+    /// The number of members that have synced each record that `group` acknowledges now.
+    pub(super) fn majority_in(&self, group: GroupId) -> usize {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        // During a move, the smaller side counts.
+        let sizes = topology.placement.rows.get(&group).map(|row| [row.voters().count(), row.target().count()]);
+        let of_row = sizes.into_iter().flatten().filter(|size| *size > 0).min();
+        let voters = of_row.unwrap_or_else(|| topology.members.iter().filter(|member| !member.learner).count());
+        voters / 2 + 1
+    }
+
+    /// Checks that a client has reached the cluster and broker that it expects.
+    pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        let is_own =
+            |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
+        // A client names both the cluster and the broker, or neither. -1 means no broker.
+        match (&request.cluster_id, request.node_id) {
+            (None, -1) => ErrorCode::NONE,
+            (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
+            (Some(cluster), id) if *cluster == cluster_id(&topology) && is_own(id) => ErrorCode::NONE,
+            // Kafka's own code (KIP-1242) can make `poll` of the Java client 4.4.0 throw an IllegalStateException. After
+            // any other code, that client closes this connection, and bootstraps again once no broker is left.
+            _ if request.client_software_name == "apache-kafka-java" => ErrorCode::BROKER_NOT_AVAILABLE,
+            _ => ErrorCode::REBOOTSTRAP_REQUIRED,
+        }
+    }
+
+    /// Lists the started members that this one does not [reach](Self::reaches).
+    pub(super) fn members_down(&self) -> Vec<NodeId> {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        let started = topology.members.iter().filter(|member| member.is_started()).map(MemberRecord::node);
+        started.filter(|member| !self.reaches(&topology, *member)).collect()
+    }
+
+    /// Whether this member may lag in `group`. A read then fails even if the leader responds, and this member is a poor
+    /// substitute for the leader.
+    pub(super) fn may_lag_in(&self, topology: &Topology, group: GroupId) -> bool {
+        self.member_client.may_lag_in(group) || topology.slow.contains(&topology.node)
+    }
+
+    /// Redirects a client to the group's leader, if this member has transferred leadership because it is slow. It would
+    /// still serve the request, but only at the pace of its own log, and a client looks for another broker only after
+    /// an error.
+    pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), RequestError> {
+        if embedded::is_caller() {
+            return Ok(());
+        }
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        // While it leads any group, that group's clients must stay, and their transactions need the other groups here.
+        let mut leaders = topology.other_leaders.values().chain([&topology.leader]);
+        if !topology.slow.contains(&topology.node) || leaders.any(|leader| *leader == Some(topology.node)) {
+            return Ok(());
+        }
+        let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
+        match leader.and_then(|leader| self.broker(&topology, leader)) {
+            Some((node, _)) if self.reaches(&topology, node) => Err(RequestError::NotLeader),
+            // Metadata would name this member again.
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether `node` is this member, or is connected and not stuck on a full disk.
+    pub(super) fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
+        let is_connected = || self.member_client.transport().is_some_and(|peers| peers.is_connected(node));
+        node == topology.node || (is_connected() && !topology.stuck.contains(&node))
+    }
+
+    /// Describes a member as a broker. Returns `None` for another member that has no Kafka port.
+    pub(super) fn broker(
+        &self,
+        topology: &Topology,
+        member: &MemberRecord,
+    ) -> Option<(NodeId, MetadataResponseBroker)> {
+        // Just after a start, the table does not have this member's address yet.
+        let is_own = member.node() == topology.node;
+        let addr: Option<HostPort> = if is_own {
+            self.advertise.get().cloned()
+        } else {
+            Some(member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()?)
+        };
+        // Without a port, only the typed client can ask, and it needs no address.
+        let host = addr.as_ref().map_or("", HostPort::host).trim_matches(['[', ']']).into();
+        let port = addr.map_or(-1, |addr| addr.port().into());
+        let rack = if is_own { self.zone.clone() } else { member.zone().map(str::to_owned) };
+        Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
+    }
+
+    pub(super) fn capacity(&self) -> Capacity {
+        let topology = self.member_client.topology();
+        let topology = topology.borrow();
+        let started = topology.members.iter().filter(|member| member.is_started());
+        Capacity {
+            brokers: started.map(|member| member.ordinal.cast_signed()).collect(),
+            has_data_groups: topology.placement.data_groups() > 0,
+        }
+    }
+
     /// Describes the members that have a replica of `group`. `leader` is the broker that clients are sent to.
     /// `silent` is a member whose probe has failed.
     pub(super) fn replica_hosts(
@@ -81,7 +251,7 @@ impl KafkaApi {
         // round-robin, so that clients try each of them.
         let substitute = || {
             if self.is_leaderless(group) {
-                return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
+                return running.iter().cycle().nth(self.turn() % DATA_VOTERS).copied();
             }
             let is_own = |node| node == topology.node && !self.may_lag_in(topology, group);
             // `false` sorts first, so both criteria are negated.
@@ -130,5 +300,11 @@ impl KafkaApi {
     }
 }
 
+pub(super) fn cluster_id(topology: &Topology) -> String {
+    format!("{:016x}", topology.cluster_id)
+}
+
 /// How long a data group may be without a leader before its requests are rejected immediately.
 const ELECTION_MAX: Duration = Duration::from_secs(5);
+/// The number of a broker's address in the member table.
+pub(super) const ADDRESS: u32 = 1;

@@ -6,45 +6,41 @@
 //!
 //! ```text
 //! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
-//!        one frame     decodes   needs no login    ACLs and quotas   └─▶ dispatch ─▶ a method of KafkaApi
+//!        one frame     decodes   needs no login    ACLs and quotas   └─▶ dispatch ─▶ a handler
 //! ```
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{SemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use triune_listener::requests::{Caller, Outcome};
 use triune_listener::{Client, ConnectionSlot};
-use triune_member::DisconnectSignal;
+use triune_member::{DisconnectSignal, Topology};
 use triune_transport::NodeId;
 
-use super::configs::Omitted;
-use super::errors::without_storage_error;
+use super::dispatch::{Output, authorize, dispatch};
 use super::frames::{Closed, Frames, HTTP_GET, frame_bytes_max};
-use super::offsets_topic::ViewFetch;
 use super::permissions::Permissions;
 use super::pipeline_order::{PipelineChain, PipelineOrder};
 use super::session::Session;
 use super::throttle::{QuotaBucket, QuotaPermit, WAIT_MAX};
-use super::topic_ids::unnamed;
-use super::{KafkaApi, embedded, recording, request_stamp};
+use super::{KafkaApi, LEADER_WAIT_MAX, Shared, embedded, recording, request_stamp};
 use crate::store::limits;
 use crate::wire::{
-    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
-    ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, ShareFetchRequest, ShareFetchResponse, Writer,
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, ProduceRequest, Request, RequestHeader,
+    SaslAuthenticateResponse, Writer,
 };
 
 /// The state of one client's connection.
 pub(super) struct Connection<'a, S> {
-    kafka: &'a Arc<KafkaApi>,
+    kafka: &'a KafkaApi,
     session: Session<'a>,
     frames: Frames<'a, S>,
     output: Output<'a>,
@@ -57,14 +53,6 @@ pub(super) struct Connection<'a, S> {
     permit: Option<QuotaPermit>,
     pipelines: PipelineChain,
     stop: watch::Receiver<bool>,
-}
-
-/// The responses that are not written yet.
-#[derive(Default)]
-struct Output<'a> {
-    writer: Writer,
-    /// The responses' share of the budget for fetched records.
-    reservation: Option<SemaphorePermit<'a>>,
 }
 
 /// Produce requests that are served together.
@@ -99,9 +87,9 @@ struct PipelineQueue<F: Future<Output = ServedPipeline>> {
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
-    pub(super) fn new(kafka: &'a Arc<KafkaApi>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
+    pub(super) fn new(kafka: &'a KafkaApi, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &kafka.large_frames);
-        let session = Session::new(&kafka.logins, client);
+        let session = Session::new(&kafka.shared.logins, client);
         Self {
             kafka,
             session,
@@ -118,27 +106,29 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     /// Serves requests until the connection closes, and returns the reason.
     pub(super) async fn run(mut self) -> Closed {
         let Err(mut reason) = self.serve().await;
-        if let (Closed::Oversized(HTTP_GET, _), Some(container)) = (&reason, self.kafka.container.get()) {
+        if let (Closed::Oversized(HTTP_GET, _), Some(container)) = (&reason, self.kafka.shared.brokers.container.get())
+        {
             let served = self.frames.serve_http(|head| container.serve_http(&self.session, head)).await;
             reason = served.err().unwrap_or(Closed::ByClient);
         }
         // Release the records that the client has locked in share groups. The client has disconnected, which would
         // cancel its calls, so this runs with an empty `DisconnectSignal`.
-        Box::pin(DisconnectSignal::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
+        Box::pin(DisconnectSignal::default().scope(self.kafka.share.close_share_sessions(self.session.connection)))
+            .await;
         self.frames.close().await;
         reason
     }
 
     async fn serve(&mut self) -> Result<Infallible, Closed> {
-        self.kafka.wait_for_cluster().await?;
-        self.kafka.refresh_quotas().await;
+        wait_for_cluster(&self.kafka.shared).await?;
+        self.kafka.quotas.refresh_quotas().await;
         loop {
             // The typed client never logs in. If its user is unknown, its request is denied whatever its size.
             if self.session.permissions().is_none() && !embedded::is_caller() {
                 self.log_in().await?;
                 self.slot.log_in();
             }
-            let bytes_max = frame_bytes_max(self.kafka.member_client.gauges().max(limits::LARGE_REQUEST_BYTES));
+            let bytes_max = frame_bytes_max(self.kafka.shared.member_client.gauges().max(limits::LARGE_REQUEST_BYTES));
             self.serve_next(bytes_max).await?;
         }
     }
@@ -147,7 +137,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     async fn log_in(&mut self) -> Result<(), Closed> {
         let exchange = async {
             while self.session.permissions().is_none() {
-                self.serve_next(self.kafka.logins.login_bytes_max()).await?;
+                self.serve_next(self.kafka.shared.logins.login_bytes_max()).await?;
             }
             Ok(())
         };
@@ -167,11 +157,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             }
             self.frames.next(bytes_max).await
         };
+        let Shared { member_client, progress, .. } = &self.kafka.shared;
         let frame = tokio::select! {
             biased;
             _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
             frame = next => frame?,
-            never = request_stamp::follow_terms(self.kafka) => match never {},
+            never = request_stamp::follow_terms(member_client, progress) => match never {},
         };
         // A client that needs no SASL exchange, such as one with a certificate, counts as logged in from its first
         // request on.
@@ -185,11 +176,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // If no further request has arrived, the client still waits for this response. Its next request is then newer
         // than all that the member has applied by now.
         request_stamp::update(|connection| {
-            connection.before_response(request_stamp::now(self.kafka), || self.frames.is_quiet())
+            connection.before_response(self.kafka.shared.progress.now(), || self.frames.is_quiet())
         });
 
         let sent = self.frames.write(&self.output.writer, self.output.reservation.take()).await?;
-        self.kafka.metrics.sent_bytes.inc_by(sent as u64);
+        self.kafka.shared.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
         outcome
     }
@@ -251,7 +242,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let out = &mut self.output.writer;
         let code = match request {
             Request::ApiVersions(request) => {
-                let code = self.kafka.metrics.count(self.kafka.check_identity(&request));
+                let code = self.kafka.shared.metrics.count(self.kafka.shared.cluster.check_identity(&request));
                 let software = [request.client_software_name, request.client_software_version];
                 self.session.is_librdkafka =
                     software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
@@ -284,20 +275,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             request => {
                 if self.session.permissions().is_none() {
                     // The user that a certificate names may be newer than this member's table.
-                    self.kafka.logins.catch_up().await;
+                    self.kafka.shared.logins.catch_up().await;
                 }
                 return self.handle_protected(header, request).await;
             }
         };
 
-        self.kafka.metrics.served(header.key, 1, began);
-        self.kafka.metrics.count(code).into_result().map_err(Closed::LoginFailed)
+        self.kafka.shared.metrics.served(header.key, 1, began);
+        self.kafka.shared.metrics.count(code).into_result().map_err(Closed::LoginFailed)
     }
 
     /// Serves a request that needs a login, once its quota allows that.
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let has_lost_member = self.update_members_down(header.key);
-        let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
+        let bucket = self.kafka.quotas.throttle.bucket(&self.session.principal.name, &header);
         if bucket.is_some() && self.permit.is_none() {
             self.permit = Some(self.wait_for_quota(&header, &request).await?);
         }
@@ -313,7 +304,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // has connections with nothing but Fetches: other clients begin with ApiVersions.
             Request::Fetch(request) if has_lost_member => {
                 authorize(&mut self.session, header.key)?;
-                self.output.writer.response(&header, &self.kafka.reject_fetch(request).await);
+                self.output.writer.response(&header, &self.kafka.fetch.reject_fetch(request).await);
                 Ok(())
             }
             request => {
@@ -335,7 +326,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         if key != ApiKey::Fetch {
             return false;
         }
-        let down = self.kafka.members_down();
+        let down = self.kafka.shared.cluster.members_down();
         let has_lost_member = down.iter().any(|member| !before.contains(member));
         self.members_down = Some(down);
         has_lost_member
@@ -391,7 +382,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 sent = self.frames.write(&served.responses, None) => sent?,
                 never = pipelines.keep_serving() => match never {},
             };
-            self.kafka.metrics.sent_bytes.inc_by(sent as u64);
+            self.kafka.shared.metrics.sent_bytes.inc_by(sent as u64);
         }
     }
 
@@ -469,18 +460,28 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     fn can_skip_checks(&self, header: &RequestHeader) -> bool {
         !*self.stop.borrow()
             && !self.session.has_expired()
-            && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
+            && self.kafka.quotas.throttle.bucket(&self.session.principal.name, header).is_none()
     }
 
     /// Counts a request's records against its quota, if it has one. Returns the throttle time in ms.
     fn charge_produce(&self, bucket: Option<&QuotaBucket>, request: &ProduceRequest) -> i32 {
         let Some(bucket) = bucket else { return 0 };
-        self.kafka.charge(bucket.clone(), record_bytes(request))
+        self.kafka.quotas.charge(bucket.clone(), record_bytes(request))
     }
 
     fn decode(&self, frame: Bytes) -> Result<(RequestHeader, Request), DecodeError> {
-        self.kafka.metrics.received_bytes.inc_by(frame.len() as u64);
+        self.kafka.shared.metrics.received_bytes.inc_by(frame.len() as u64);
         Request::decode(frame)
+    }
+}
+
+/// Waits until the member runs and knows the users and itself. The port opens before that.
+async fn wait_for_cluster(shared: &Shared) -> Result<(), Closed> {
+    let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
+    timeout(LEADER_WAIT_MAX, shared.logins.ready()).await.or(Err(Closed::NoCluster))?;
+    match timeout(LEADER_WAIT_MAX, shared.member_client.topology().wait_for(has_joined)).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(Closed::NoCluster),
     }
 }
 
@@ -496,10 +497,10 @@ impl ProducePipeline {
         open.join_traces(requests.iter().flat_map(|(_, request)| recording::trace_contexts(request)));
         let outcome = recording::serve(
             &mut open,
-            pin!(client.scope(kafka.produce(&permissions, requests, &order, throttle_time_ms, &mut responses))),
+            pin!(client.scope(kafka.produce.produce(&permissions, requests, &order, throttle_time_ms, &mut responses))),
         )
         .await;
-        kafka.metrics.served(ApiKey::Produce, count, began);
+        kafka.shared.metrics.served(ApiKey::Produce, count, began);
         ServedPipeline { responses, outcome, bytes, order }
     }
 }
@@ -563,246 +564,9 @@ fn record_bytes(request: &ProduceRequest) -> usize {
 
 /// Waits until the quota of `user` lets this request pass.
 async fn acquire_quota_permit(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<QuotaPermit, Closed> {
-    let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(QuotaPermit::default()) };
-    let applies = || kafka.throttle.bucket(user, header).as_ref() == Some(&bucket);
-    timeout(WAIT_MAX, kafka.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
-}
-
-/// Runs one request, other than a Produce or a login, and writes its response.
-async fn dispatch<'a>(
-    kafka: &'a Arc<KafkaApi>,
-    session: &mut Session<'_>,
-    header: &RequestHeader,
-    request: Request,
-    Output { writer: out, reservation }: &mut Output<'a>,
-) -> Result<(), Closed> {
-    let began = Instant::now();
-    let version = header.version;
-    let permissions = &authorize(session, header.key)?;
-    match request {
-        Request::Produce(_) | Request::ApiVersions(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
-            unreachable!("the connection serves these itself")
-        }
-        Request::DescribeUserScramCredentials(request) => {
-            out.response(header, &kafka.describe_credentials(permissions, request).await)
-        }
-        Request::AlterUserScramCredentials(request) => {
-            out.response(header, &kafka.alter_credentials(permissions, &session.principal, request).await)
-        }
-        Request::Metadata(request) => {
-            out.response(header, &kafka.metadata(permissions, request, version, session).await?)
-        }
-        Request::FindCoordinator(request) => {
-            out.response(header, &kafka.find_coordinator(permissions, request, session).await)
-        }
-        Request::CreateTopics(request) => out.response(header, &kafka.create_topics(permissions, request).await),
-        Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(permissions, request).await),
-        Request::CreatePartitions(request) => {
-            out.response(header, &kafka.create_partitions(permissions, request).await)
-        }
-        Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(permissions, request).await),
-        Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(permissions, request).await),
-        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(permissions, request).await),
-        Request::IncrementalAlterConfigs(request) => {
-            out.response(header, &kafka.alter_configs(permissions, request, Omitted::Kept).await)
-        }
-        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(permissions, request).await),
-        Request::AddPartitionsToTxn(request) => {
-            let response = kafka.add_partitions_to_txn(permissions, request, version).await;
-            let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-            let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
-            session.failed_to_add = has_failed.then(|| request_stamp::now(kafka));
-            out.response(header, &response)
-        }
-        Request::AddOffsetsToTxn(request) => {
-            out.response(header, &kafka.add_offsets_to_txn(permissions, request, version).await)
-        }
-        Request::TxnOffsetCommit(request) => {
-            // For librdkafka, Metadata lists a removed broker under the address of a live one
-            // (`KafkaApi::removed_brokers`). The client may have come here for its removed coordinator. So its first
-            // TxnOffsetCommit fails, which makes it look for the real one.
-            let is_first = !session.has_sent_offsets;
-            session.has_sent_offsets = true;
-            let redirects = is_first && session.is_librdkafka && !kafka.recently_removed().await.is_empty();
-            out.response(header, &kafka.txn_offset_commit(permissions, request, version, redirects).await)
-        }
-        Request::EndTxn(request) => {
-            // After a failed AddPartitionsToTxn, an abort may find no open transaction. With `may_cancel`, it succeeds
-            // anyway. librdkafka always gets that, because it treats a failed abort as fatal. Other clients get it only
-            // after such a failure on this connection.
-            let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
-            let may_cancel = failure.is_some() || session.is_librdkafka;
-            if let Some(moment) = failure {
-                // The producer may have committed through another connection since that failure. With the stamp from
-                // then, this request is rejected as stale in that case. The producer retries it, and it is then a plain
-                // abort.
-                request_stamp::update(|connection| connection.rewind(moment));
-            }
-            out.response(header, &kafka.end_txn(permissions, request, version, may_cancel).await)
-        }
-        Request::DescribeTransactions(request) => {
-            out.response(header, &kafka.describe_transactions(permissions, request).await)
-        }
-        Request::ListTransactions(request) => {
-            out.response(header, &kafka.list_transactions(permissions, request).await)
-        }
-        Request::DescribeProducers(request) => {
-            out.response(header, &kafka.describe_producers(permissions, request).await)
-        }
-        Request::InitProducerId(request) if request.transactional_id.is_some() => {
-            out.response(header, &kafka.init_transactions(permissions, request, version).await)
-        }
-        Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(permissions).await),
-        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, reservation).await?),
-        Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(permissions, request).await),
-        Request::JoinGroup(request) => {
-            out.response(header, &kafka.join_group(permissions, request, header, session.address).await)
-        }
-        Request::ConsumerGroupHeartbeat(request) => {
-            out.response(header, &kafka.consumer_heartbeat(permissions, request, header, session.address).await)
-        }
-        Request::ConsumerGroupDescribe(request) => {
-            out.response(header, &kafka.describe_consumers(permissions, request).await)
-        }
-        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(permissions, request).await),
-        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(permissions, request).await),
-        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(permissions, request, version).await),
-        Request::OffsetCommit(request) => {
-            out.response(header, &kafka.offset_commit(permissions, request, &mut session.offset_resets).await)
-        }
-        Request::OffsetFetch(request) => {
-            let mut response = kafka.offset_fetch(permissions, request, version).await;
-            // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
-            // and follows the coordinator when a heartbeat fails or the connection closes.
-            for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
-                if session.is_librdkafka && *code == ErrorCode::NOT_COORDINATOR {
-                    *code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
-                }
-            }
-            out.response(header, &response)
-        }
-        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(permissions, request).await),
-        Request::ListGroups(request) => out.response(header, &kafka.list_groups(permissions, request).await),
-        Request::DescribeGroups(request) => {
-            out.response(header, &kafka.describe_groups(permissions, request, version).await)
-        }
-        Request::DescribeClientQuotas(request) => {
-            out.response(header, &kafka.describe_quotas(permissions, request).await)
-        }
-        Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(permissions, request).await),
-        Request::DescribeCluster(request) => {
-            out.response(header, &kafka.describe_cluster(permissions, request, session).await?)
-        }
-        Request::DescribeTopicPartitions(request) => {
-            out.response(header, &kafka.describe_partitions(permissions, request).await?)
-        }
-        Request::DescribeLogDirs(request) => {
-            out.response(header, &kafka.describe_log_dirs(permissions, request).await?)
-        }
-        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(permissions, request).await),
-        Request::ListConfigResources(request) => {
-            out.response(header, &kafka.list_config_resources(permissions, request, version).await?)
-        }
-        Request::AlterPartitionReassignments(request) => {
-            out.response(header, &kafka.reassign_partitions(permissions, request).await)
-        }
-        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(permissions)),
-        Request::DescribeQuorum(request) => out.response(header, &kafka.describe_quorum(permissions, request).await),
-        Request::DescribeAcls(filter) => out.response(header, &kafka.describe_acls(permissions, filter).await),
-        Request::CreateAcls(request) => {
-            out.response(header, &kafka.create_acls(permissions, &session.principal, request).await)
-        }
-        Request::DeleteAcls(request) => {
-            out.response(header, &kafka.delete_acls(permissions, &session.principal, request).await)
-        }
-        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(permissions, request).await),
-        Request::ShareGroupHeartbeat(request) => {
-            out.response(header, &kafka.share_heartbeat(permissions, request, header, session.address).await)
-        }
-        Request::ShareGroupDescribe(request) => {
-            out.response(header, &kafka.describe_shares(permissions, request).await)
-        }
-        // The futures of these two are large, and are boxed. Otherwise the task of every connection would grow to their
-        // size.
-        Request::ShareFetch(request) => {
-            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, reservation)).await)
-        }
-        Request::ShareAcknowledge(request) => {
-            out.response(header, &Box::pin(kafka.share_acknowledge(permissions, request)).await)
-        }
-        Request::DescribeShareGroupOffsets(request) => {
-            out.response(header, &kafka.describe_share_offsets(permissions, request).await)
-        }
-        Request::AlterShareGroupOffsets(request) => {
-            out.response(header, &kafka.alter_share_offsets(permissions, request).await)
-        }
-        Request::DeleteShareGroupOffsets(request) => {
-            out.response(header, &kafka.delete_share_offsets(permissions, request).await)
-        }
-    }
-    kafka.metrics.served(header.key, 1, began);
-    Ok(())
-}
-
-/// Serves a Fetch within its quota. The permissions are checked again after the long poll, in case they were revoked.
-async fn fetch<'a>(
-    kafka: &'a KafkaApi,
-    session: &mut Session<'_>,
-    header: &RequestHeader,
-    mut request: FetchRequest,
-    reservation: &mut Option<SemaphorePermit<'a>>,
-) -> Result<FetchResponse, Closed> {
-    let bucket = kafka.throttle.bucket(&session.principal.name, header);
-    if let Some(bucket) = &bucket {
-        // A larger response would be followed by a long pause.
-        request.max_bytes = request.max_bytes.min(bucket.bytes_per_second.try_into().unwrap_or(i32::MAX));
-    }
-
-    let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
-    let view = ViewFetch::take(&mut request, crate::OFFSETS_TOPIC);
-    let audit_view = ViewFetch::take(&mut request, crate::AUDIT_TOPIC);
-    let response = kafka.fetch(&authorize(session, header.key)?, request, reservation).await;
-    let permissions = authorize(session, header.key)?;
-    let mut response = kafka.without_revoked(&permissions, response);
-    if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
-        Box::pin(kafka.fetch_commits(&permissions, view, &mut response)).await;
-    }
-    if let Some(view) = audit_view.filter(|_| response.error_code == ErrorCode::NONE) {
-        Box::pin(kafka.fetch_audit(&permissions, view, &mut response)).await;
-    }
-    for topic in &response.responses {
-        let bytes = topic.partitions.iter().flat_map(|partition| &partition.records.0).map(Bytes::len).sum();
-        if bytes > 0 {
-            recording::record_topic(&kafka.recorder, &topic.topic, bytes);
-        }
-    }
-    ids.restore_fetched(&mut response);
-
-    if header.version < 6 {
-        for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            partition.error_code = without_storage_error(partition.error_code);
-        }
-    }
-    if let Some(bucket) = bucket {
-        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
-        response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
-    }
-    Ok(response)
-}
-
-async fn share_fetch<'a>(
-    kafka: &'a KafkaApi,
-    session: &mut Session<'_>,
-    header: &RequestHeader,
-    request: ShareFetchRequest,
-    reservation: &mut Option<SemaphorePermit<'a>>,
-) -> ShareFetchResponse {
-    let mut response = kafka.share_fetch(session, request, reservation).await;
-    if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
-        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
-        response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
-    }
-    response
+    let Some(bucket) = kafka.quotas.throttle.bucket(user, header) else { return Ok(QuotaPermit::default()) };
+    let applies = || kafka.quotas.throttle.bucket(user, header).as_ref() == Some(&bucket);
+    timeout(WAIT_MAX, kafka.quotas.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
 }
 
 /// Whether librdkafka is older than 2.10. A binding of it sends a version such as `2.3.0-rdkafka-2.3.0`.
@@ -812,11 +576,6 @@ fn is_before_2_10(version: &str) -> bool {
     let major = numbers.next().flatten();
     let minor = numbers.next().flatten();
     major.zip(minor).is_some_and(|release| release < (2, 10))
-}
-
-/// Returns the session's permissions, or closes the connection if they do not cover `api`.
-fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Permissions, Closed> {
-    session.permissions().filter(|permissions| permissions.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
 
 const fn needs_login(api: ApiKey) -> bool {
@@ -860,6 +619,8 @@ const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::mpsc;
@@ -921,7 +682,7 @@ mod tests {
     }
 
     fn respond(kafka: &KafkaApi, id: RequestId, result: Result<Reply, RequestError>) {
-        kafka.member_client.deliver(Output::Reply {
+        kafka.shared.member_client.deliver(Output::Reply {
             id,
             header: Default::default(),
             result,
@@ -943,7 +704,7 @@ mod tests {
             std::future::pending::<Infallible>().await
         };
         tokio::select! {
-            never = request_stamp::scope(kafka, serving) => match never {},
+            never = request_stamp::scope(&kafka.shared.progress, serving) => match never {},
             outcome = timeout(WAIT_MAX, script) => assert!(outcome.is_ok(), "the script is stuck"),
         }
     }
@@ -959,7 +720,7 @@ mod tests {
     async fn slow_pipelines_overlap_and_keep_their_order_when_the_member_is_busy() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
-        kafka.member_client.connect(Box::new(Writes(port)));
+        kafka.shared.member_client.connect(Box::new(Writes(port)));
         let (mut producer, stream) = tokio::io::duplex(64 << 10);
         let script = async {
             send_produce(&mut producer, 0).await;
@@ -997,7 +758,7 @@ mod tests {
     async fn a_pipeline_continues_while_the_client_does_not_read_an_earlier_response() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
-        kafka.member_client.connect(Box::new(Writes(port)));
+        kafka.shared.member_client.connect(Box::new(Writes(port)));
         // No response fits.
         let (mut producer, stream) = tokio::io::duplex(8);
         let script = async {
@@ -1026,7 +787,7 @@ mod tests {
         for acks_of_pipeline in [&[1][..], &[1, -1]] {
             let (kafka, client) = kafka_and_client(AuthSettings::default());
             let (port, mut writes) = mpsc::unbounded_channel();
-            kafka.member_client.connect(Box::new(Writes(port)));
+            kafka.shared.member_client.connect(Box::new(Writes(port)));
             let (mut producer, stream) = tokio::io::duplex(64 << 10);
             // Only a real socket has a `DisconnectSignal`.
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -1054,7 +815,7 @@ mod tests {
 
     fn kafka_and_client(auth: AuthSettings) -> (Arc<KafkaApi>, Client) {
         let logins = triune_listener::login::Logins::new(Arc::default(), auth);
-        let kafka = Arc::new(KafkaApi::new(logins, Default::default()));
+        let kafka = Arc::new(KafkaApi::new(logins, Default::default(), Default::default(), None));
         let address = ([127, 0, 0, 1], 1).into();
         (kafka, Client { user: User::Anonymous, remote: address, local: address, slot: ConnectionSlot::default() })
     }
@@ -1063,7 +824,7 @@ mod tests {
     async fn a_large_request_waits_for_its_quota_without_shared_memory() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let mut writer = Writer::default();
-        kafka.throttle.charge(limited(&kafka.throttle, 0), 1_000_000);
+        kafka.quotas.throttle.charge(limited(&kafka.quotas.throttle, 0), 1_000_000);
         let partition_data = vec![PartitionProduceData { index: 0, records: vec![0; 6 << 20].into() }];
         let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
         writer.request(9, 0, "0", &ProduceRequest { topic_data, ..Default::default() });
@@ -1081,7 +842,7 @@ mod tests {
     async fn the_next_requests_are_read_while_a_produce_waits() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let mut writer = Writer::default();
-        kafka.member_client.connect(Box::new(NeverAnswers));
+        kafka.shared.member_client.connect(Box::new(NeverAnswers));
         let batch = crate::Batch::build(&[crate::RawRecord::new(vec![0; 200_000])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
@@ -1090,7 +851,7 @@ mod tests {
         let (_running, stop) = watch::channel(false);
         let (mut sender, stream) = tokio::io::duplex(64 << 10);
         let mut connection = Connection::new(&kafka, stream, &client, stop);
-        let serving = request_stamp::scope(&kafka, connection.serve_next(FRAME_BYTES_MAX));
+        let serving = request_stamp::scope(&kafka.shared.progress, connection.serve_next(FRAME_BYTES_MAX));
         tokio::select! {
             biased;
             sent = timeout(WAIT_MAX, sender.write_all(&requests)) => sent.expect("they are read").unwrap(),

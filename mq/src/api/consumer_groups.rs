@@ -9,15 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::{FIRST_GROUP, RequestError};
+use triune_member::MemberClient;
+use triune_member::api::FIRST_GROUP;
 
 use super::auditing::OffsetResets;
-use super::errors::{Kind, code_of};
+use super::brokers::BrokerDirectory;
+use super::catalog::{distinct, find_topics};
+use super::cluster::Cluster;
+use super::errors::{Kind, code_of, consumer_group_result};
+use super::metrics::KafkaMetrics;
+use super::patterns::subscription;
 use super::permissions::{AclOperation, Permissions};
 use super::recording::record_changes;
-use super::topic_ids::unnamed;
-use super::topics::distinct;
-use super::{KafkaApi, LEADER_WAIT_MAX, embedded, unexpected};
+use super::rewind::adjust_offsets;
+use super::routing::{Router, call_with_retries};
+use super::topic_ids::{name_topics, unnamed};
+use super::{LEADER_WAIT_MAX, Shared, embedded, unexpected};
 use crate::consumer_group::{ConsumerGroupReply, EMBEDDED_HOST, Heartbeat, Join, Op, Query};
 use crate::store::requests::{self, QueueCall};
 use crate::wire::{
@@ -25,13 +32,35 @@ use crate::wire::{
     ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
     HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
-    ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
-    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup,
-    OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
-    TopicPartitions,
+    ListGroupsResponse, ListedGroup, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse,
+    OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse,
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest,
+    SyncGroupResponse, TopicPartitions,
 };
 
-impl KafkaApi {
+/// Passes the requests of consumer groups to their coordinator.
+#[derive(Debug)]
+pub(super) struct ConsumerGroupsHandler {
+    member_client: Arc<MemberClient>,
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    brokers: Arc<BrokerDirectory>,
+    metrics: Arc<KafkaMetrics>,
+    initial_rebalance_delay: Duration,
+}
+
+impl ConsumerGroupsHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            brokers: Arc::clone(&shared.brokers),
+            metrics: Arc::clone(&shared.metrics),
+            initial_rebalance_delay: shared.settings.initial_rebalance_delay,
+        }
+    }
+
     pub(super) async fn join_group(
         &self,
         permissions: &Permissions,
@@ -47,7 +76,7 @@ impl KafkaApi {
             client_host: format!("/{address}"),
             // From version 4 on, a new consumer first gets its id, and then joins again with it (KIP-394).
             two_steps: header.version >= 4,
-            initial_delay_ms: self.settings.initial_rebalance_delay.as_millis() as i32,
+            initial_delay_ms: self.initial_rebalance_delay.as_millis() as i32,
             can_skip_assignment: header.version >= 9,
         };
         match self.change_consumer_group(permissions, Op::Join(join)).await {
@@ -70,13 +99,14 @@ impl KafkaApi {
     pub(super) async fn heartbeat(&self, permissions: &Permissions, request: HeartbeatRequest) -> HeartbeatResponse {
         let error_code = if let Err(code) = permissions.consumer_group(AclOperation::Read, &request.group_id) {
             self.metrics.count(code)
-        } else if self.known_leader(FIRST_GROUP).is_some() {
+        } else if self.cluster.known_leader(FIRST_GROUP).is_some() {
             // A separate task, so that a slow leader still gets the heartbeat after the client has its response.
             let member_client = Arc::clone(&self.member_client);
             let QueueCall { call, response } = requests::heartbeat(request);
-            let task = tokio::spawn(async move {
-                super::call_with_retries(&member_client, FIRST_GROUP, call, LEADER_WAIT_MAX).await
-            });
+            let task =
+                tokio::spawn(
+                    async move { call_with_retries(&member_client, FIRST_GROUP, call, LEADER_WAIT_MAX).await },
+                );
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
                 Ok(Ok(reply)) => self.count_reply_code(&consumer_group_result(reply.map(response))),
                 // The leader is slow. That counts as success, as a missing leader does.
@@ -99,7 +129,7 @@ impl KafkaApi {
     ) -> ConsumerGroupHeartbeatResponse {
         let client_id = String::from_utf8_lossy(&header.client_id).into();
         let client_host = if embedded::is_caller() { EMBEDDED_HOST.to_owned() } else { format!("/{address}") };
-        let error_code = match self.subscription(permissions, &request).await {
+        let error_code = match subscription(&self.router, permissions, &request).await {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches };
                 match self.change_consumer_group(permissions, Op::Heartbeat(heartbeat)).await {
@@ -178,8 +208,9 @@ impl KafkaApi {
         mut request: OffsetCommitRequest,
         resets: &mut OffsetResets,
     ) -> OffsetCommitResponse {
-        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
-        let denied = self.take_denied(permissions, &mut request);
+        let by_id = unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)));
+        let ids = name_topics(&self.router, by_id).await;
+        let denied = take_denied(&self.metrics, permissions, &mut request);
         let mut topics = match self.change_consumer_group(permissions, Op::Commit(request.clone())).await {
             ConsumerGroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.count_reply_code(&other)),
@@ -188,21 +219,6 @@ impl KafkaApi {
         topics.extend(denied);
         ids.restore_committed(&mut topics);
         OffsetCommitResponse { throttle_time_ms: 0, topics }
-    }
-
-    /// Removes the topics whose offsets the user must not commit, and returns their results.
-    pub(super) fn take_denied(
-        &self,
-        permissions: &Permissions,
-        request: &mut OffsetCommitRequest,
-    ) -> Vec<OffsetCommitResponseTopic> {
-        let group = permissions.consumer_group(AclOperation::Read, &request.group_id);
-        let topics = request
-            .topics
-            .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err())
-            .collect();
-        let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
-        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
 
     /// Serves OffsetFetch. From version 8 on, a request covers several consumer groups, and each is returned once.
@@ -245,7 +261,7 @@ impl KafkaApi {
     /// Like [`Self::offsets_of`], for the versions that identify topics by id.
     async fn offsets_by_id(&self, permissions: &Permissions, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
         let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
-        let ids = self.name_topics(wanted).await;
+        let ids = name_topics(&self.router, wanted).await;
         let wants_all = request.topics.is_none();
         let mut response = self.offsets_of(permissions, request).await;
         for topic in &mut response.topics {
@@ -256,7 +272,7 @@ impl KafkaApi {
         // 0, and is omitted.
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
-            let found = self.find_topics(permissions, &names).await;
+            let found = find_topics(&self.router, permissions, &names).await;
             for (found, topic) in found.into_iter().zip(&mut response.topics) {
                 topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
             }
@@ -276,7 +292,7 @@ impl KafkaApi {
             other => (Vec::new(), self.count_reply_code(&other)),
         };
         topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok());
-        if let Err(code) = self.adjust_offsets(&request.group_id, &mut topics).await {
+        if let Err(code) = adjust_offsets(&self.router, &request.group_id, &mut topics).await {
             topics.clear();
             error_code = self.metrics.count(code);
         }
@@ -309,9 +325,9 @@ impl KafkaApi {
             .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err())
             .collect();
         let reply = match permissions.consumer_group(AclOperation::Delete, &request.group_id) {
-            Ok(()) => {
-                consumer_group_result(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
-            }
+            Ok(()) => consumer_group_result(
+                self.router.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await,
+            ),
             Err(code) => ConsumerGroupReply::Code(code),
         };
         let ConsumerGroupReply::Committed(mut topics) = reply else {
@@ -328,7 +344,7 @@ impl KafkaApi {
         permissions: &Permissions,
         request: ListGroupsRequest,
     ) -> ListGroupsResponse {
-        let mut groups = match self.read(requests::list_consumer_groups()).await {
+        let mut groups = match self.router.read(requests::list_consumer_groups()).await {
             Ok(groups) => groups,
             Err(error) => {
                 let error_code = self.metrics.count(code_of(&error, Kind::ConsumerGroup));
@@ -343,7 +359,7 @@ impl KafkaApi {
         }
 
         // Clients query every broker and concatenate the lists, so only one broker returns any.
-        if !self.serves_lists().await {
+        if !self.brokers.serves_lists().await {
             groups.clear();
         }
         groups.retain(|group| permissions.consumer_group(AclOperation::Describe, &group.group_id).is_ok());
@@ -397,15 +413,15 @@ impl KafkaApi {
         if let Err(code) = permissions.consumer_group(AclOperation::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
-        let wait = match consumer_group_result(self.write(requests::change_consumer_group(op)).await) {
+        let wait = match consumer_group_result(self.router.write(requests::change_consumer_group(op)).await) {
             ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
             reply => return reply,
         };
-        consumer_group_result(self.member_client.while_following(FIRST_GROUP, self.read_local(wait)).await)
+        consumer_group_result(self.member_client.while_following(FIRST_GROUP, self.router.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {
-        consumer_group_result(self.read(requests::read_consumer_group(query)).await)
+        consumer_group_result(self.router.read(requests::read_consumer_group(query)).await)
     }
 
     /// Makes one call for each consumer group. After one that finds no leader, the others fail without a call.
@@ -419,7 +435,7 @@ impl KafkaApi {
             let reply = match replies.last() {
                 Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => consumer_group_result(self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await),
+                    Ok(call) => consumer_group_result(self.router.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await),
                     Err(code) => ConsumerGroupReply::Code(code),
                 },
             };
@@ -435,6 +451,27 @@ impl KafkaApi {
             other => unexpected(other),
         }
     }
+
+    async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
+        let now_ms = self.member_client.clock.now().log_ms;
+        self.router
+            .read(requests::list_share_groups(now_ms))
+            .await
+            .map_err(|error| code_of(&error, Kind::ConsumerGroup))
+    }
+}
+
+/// Removes the topics whose offsets the user must not commit, and returns their results.
+pub(super) fn take_denied(
+    metrics: &KafkaMetrics,
+    permissions: &Permissions,
+    request: &mut OffsetCommitRequest,
+) -> Vec<OffsetCommitResponseTopic> {
+    let group = permissions.consumer_group(AclOperation::Read, &request.group_id);
+    let topics =
+        request.topics.extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err()).collect();
+    let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
+    OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| metrics.count(code))
 }
 
 /// Logs the reason that a client gives for a rebalance (KIP-800).
@@ -442,10 +479,6 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
         tracing::debug!(group, reason, "{what}");
     }
-}
-
-pub(super) fn consumer_group_result(reply: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
-    reply.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
 }
 
 /// How long a heartbeat waits for the leader. Some consumers stop reading meanwhile. It must exceed two round trips

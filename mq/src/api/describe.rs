@@ -1,118 +1,51 @@
-//! The admin requests that describe brokers, partitions and log directories.
-//!
-//! A partition stays in its group, and the groups elect their own leaders. So no election is ever needed, and no
-//! reassignment is ever in progress.
+//! DescribeLogDirs and DescribeQuorum.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
+use triune_member::MemberClient;
 use triune_member::api::{FIRST_GROUP, RequestError};
-use triune_storage::layout;
+use triune_storage::{Disk, layout};
 use triune_transport::GroupId;
 
+use super::catalog::all_topics;
+use super::cluster::Cluster;
 use super::frames::Closed;
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
-use super::session::Session;
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::progress::Progress;
+use super::routing::Router;
+use super::{LEADER_WAIT_MAX, Shared};
 use crate::TopicDescription;
 use crate::store::requests;
 use crate::wire::{
-    ConfigResource, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeLogDirsRequest,
-    DescribeLogDirsResponse, DescribeQuorumRequest, DescribeQuorumResponse, DescribeTopicPartitionsRequest,
-    DescribeTopicPartitionsResponse, DescribedPartition, DescribedTopic, ElectLeadersRequest, ElectLeadersResponse,
-    ErrorCode, ListConfigResourcesRequest, ListConfigResourcesResponse, ListPartitionReassignmentsResponse, LogDir,
-    LogDirPartition, LogDirTopic, MetadataResponseBroker, MetadataResponsePartition, PartitionCursor,
-    PartitionElection, QuorumPartition, QuorumRequestPartition, QuorumTopic, RESOURCE_BROKER, RESOURCE_GROUP,
-    RESOURCE_TOPIC, ReplicaState, TopicElection,
+    DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeQuorumRequest, DescribeQuorumResponse, ErrorCode, LogDir,
+    LogDirPartition, LogDirTopic, QuorumPartition, QuorumRequestPartition, QuorumTopic, ReplicaState,
 };
 
-impl KafkaApi {
-    pub(super) async fn describe_cluster(
-        &self,
-        permissions: &Permissions,
-        request: DescribeClusterRequest,
-        session: &Session<'_>,
-    ) -> Result<DescribeClusterResponse, Closed> {
-        let mut response = DescribeClusterResponse::default();
-        // The default type is that of brokers. There are no separate controllers to describe.
-        if request.endpoint_type != response.endpoint_type {
-            let (error_code, error_message) = self.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
-            return Ok(DescribeClusterResponse { error_code, error_message, ..response });
-        }
+/// Describes this member's storage, and the log of group 0.
+#[derive(Debug)]
+pub(super) struct DescribeHandler {
+    member_client: Arc<MemberClient>,
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+    replica_progress: Arc<Progress>,
+    /// The data directory. It is weak because the disk keeps the directory locked.
+    disk: Option<Weak<dyn Disk>>,
+}
 
-        let brokers = self.brokers_for(session).await.ok_or(Closed::NoCluster)?;
-        let with_fenced = |is_fenced| {
-            move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
-                broker_id: node_id,
-                host,
-                port,
-                rack,
-                is_fenced,
-            }
-        };
-        response.brokers.extend(brokers.all.into_iter().map(with_fenced(false)));
-        if request.include_fenced_brokers {
-            response.brokers.extend(brokers.dead.into_iter().map(with_fenced(true)));
+impl DescribeHandler {
+    pub(super) fn new(shared: &Shared, disk: Option<Weak<dyn Disk>>) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+            replica_progress: Arc::clone(&shared.replica_progress),
+            disk,
         }
-        if request.include_cluster_authorized_operations {
-            response.cluster_authorized_operations = permissions.cluster_operations();
-        }
-        Ok(DescribeClusterResponse {
-            cluster_id: brokers.cluster_id,
-            controller_id: brokers.preferred.node_id,
-            ..response
-        })
-    }
-
-    /// Returns one page of partitions, ordered by the names of their topics (KIP-966).
-    pub(super) async fn describe_partitions(
-        &self,
-        permissions: &Permissions,
-        request: DescribeTopicPartitionsRequest,
-    ) -> Result<DescribeTopicPartitionsResponse, Closed> {
-        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
-        let describer = self.describer(&brokers);
-        let cursor = request.cursor.unwrap_or_default();
-        let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
-        if names.is_empty() {
-            names.extend(self.topic_names(permissions).await?);
-        }
-        let names = Vec::from_iter(names.split_off(&cursor.topic_name));
-
-        let mut response = DescribeTopicPartitionsResponse::default();
-        let mut left = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX);
-        let found = self.find_topics(permissions, &names).await;
-        for (found, name) in found.into_iter().zip(names) {
-            let mut described = DescribedTopic {
-                name: Some(name.clone()),
-                topic_authorized_operations: permissions.topic_operations(&name),
-                ..Default::default()
-            };
-            match found {
-                Ok(_) if left == 0 => {
-                    response.next_cursor = Some(PartitionCursor { topic_name: name, partition_index: 0 });
-                    break;
-                }
-                Ok(topic) => {
-                    let first =
-                        if name == cursor.topic_name { cursor.partition_index.clamp(0, topic.partitions) } else { 0 };
-                    let end = topic.partitions.min(first + left);
-                    let mut all = describer.describe(&topic);
-                    described.topic_id = all.topic_id;
-                    described.is_internal = all.is_internal;
-                    described.partitions.extend(all.partitions.drain(first as usize..end as usize).map(to_described));
-                    left -= end - first;
-                    response.next_cursor =
-                        (end < topic.partitions).then_some(PartitionCursor { topic_name: name, partition_index: end });
-                }
-                Err(rejection) => described.error_code = self.metrics.count(rejection.code),
-            }
-            response.topics.push(described);
-            if response.next_cursor.is_some() {
-                break;
-            }
-        }
-        Ok(response)
     }
 
     pub(super) async fn describe_log_dirs(
@@ -127,7 +60,7 @@ impl KafkaApi {
         let wanted: Option<BTreeMap<_, _>> = request
             .topics
             .map(|topics| topics.into_iter().map(|it| (it.name, BTreeSet::from_iter(it.partitions))).collect());
-        let mut topics = self.all_topics(permissions).await?;
+        let mut topics = all_topics(&self.router, permissions).await?;
         topics.retain(|topic| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(&topic.name)));
         let sizes = self.partition_sizes(&topics).await?;
         let mut dir = LogDir { log_dir: layout::MQ.into(), ..Default::default() };
@@ -146,76 +79,6 @@ impl KafkaApi {
             dir.usable_bytes = space.free.cast_signed();
         }
         Ok(DescribeLogDirsResponse { results: vec![dir], ..Default::default() })
-    }
-
-    /// Reports that no partition needs an election. As in Kafka, a request for all partitions leaves those out.
-    pub(super) async fn elect_leaders(
-        &self,
-        permissions: &Permissions,
-        request: ElectLeadersRequest,
-    ) -> ElectLeadersResponse {
-        if let Err(code) = permissions.cluster(AclOperation::Alter) {
-            return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
-        }
-        let topics = request.topic_partitions.unwrap_or_default();
-        let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
-        let found = self.find_topics(permissions, &names).await;
-        let results = found.into_iter().zip(topics).map(|(found, topic)| {
-            let partitions = topic.partitions.into_iter().map(|partition_id| {
-                let error_code = match &found {
-                    Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
-                    Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-                    Err(rejection) => rejection.code,
-                };
-                PartitionElection { partition_id, error_code, error_message: None }
-            });
-            TopicElection { topic: topic.name, partition_result: partitions.collect() }
-        });
-        ElectLeadersResponse { replica_election_results: results.collect(), ..Default::default() }
-    }
-
-    /// Lists the config resources. Version 0 lists only client metrics subscriptions, and there are none.
-    pub(super) async fn list_config_resources(
-        &self,
-        permissions: &Permissions,
-        request: ListConfigResourcesRequest,
-        version: i16,
-    ) -> Result<ListConfigResourcesResponse, Closed> {
-        let mut response = ListConfigResourcesResponse {
-            error_code: self.metrics.count(permissions.cluster(AclOperation::DescribeConfigs).into()),
-            ..Default::default()
-        };
-        if version == 0 || response.error_code != ErrorCode::NONE {
-            return Ok(response);
-        }
-
-        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
-        let brokers: Vec<_> = brokers.all.iter().map(|broker| broker.node_id.to_string()).collect();
-        let share_groups = match self.group_config_names().await {
-            Ok(names) => names,
-            Err(code) => {
-                response.error_code = self.metrics.count(code);
-                Vec::new()
-            }
-        };
-        let topics = self.topic_names(permissions).await?;
-
-        for (resource_type, names) in
-            [(RESOURCE_BROKER, brokers), (RESOURCE_TOPIC, topics), (RESOURCE_GROUP, share_groups)]
-        {
-            if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
-                let resources = names.into_iter().map(|resource_name| ConfigResource { resource_name, resource_type });
-                response.config_resources.extend(resources);
-            }
-        }
-        Ok(response)
-    }
-
-    pub(super) fn list_reassignments(&self, permissions: &Permissions) -> ListPartitionReassignmentsResponse {
-        ListPartitionReassignmentsResponse {
-            error_code: self.metrics.count(permissions.cluster(AclOperation::Describe).into()),
-            ..Default::default()
-        }
     }
 
     /// Describes the log of group 0, which has the topics. The offset of a replica is what it has last reported.
@@ -266,18 +129,14 @@ impl KafkaApi {
         DescribeQuorumResponse { error_code: ErrorCode::NONE, topics }
     }
 
-    async fn topic_names(&self, permissions: &Permissions) -> Result<Vec<String>, Closed> {
-        Ok(self.all_topics_and_view(permissions).await?.into_iter().map(|topic| topic.name).collect())
-    }
-
     /// Returns the sizes of each topic's partitions, for those that have a replica here.
     async fn partition_sizes(&self, topics: &[TopicDescription]) -> Result<Vec<BTreeMap<i32, u64>>, Closed> {
         let mut all = vec![BTreeMap::new(); topics.len()];
         let names = topics.iter().map(|topic| topic.name.clone());
         let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::groups).map(GroupId).collect();
-        for group in groups.into_iter().filter(|group| self.hosts(*group)) {
+        for group in groups.into_iter().filter(|group| self.cluster.hosts(*group)) {
             let call = requests::partition_sizes(names.clone().collect()).local();
-            let found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
+            let found = match self.router.call_in(group, call, LEADER_WAIT_MAX).await {
                 Ok(found) => found,
                 // The group's replica has left this member since the check above.
                 Err(RequestError::NotHosted(_)) => continue,
@@ -292,28 +151,5 @@ impl KafkaApi {
     }
 }
 
-fn to_described(partition: MetadataResponsePartition) -> DescribedPartition {
-    let MetadataResponsePartition {
-        error_code,
-        partition_index,
-        leader_id,
-        replica_nodes,
-        isr_nodes,
-        offline_replicas,
-        ..
-    } = partition;
-    DescribedPartition {
-        error_code,
-        partition_index,
-        leader_id,
-        replica_nodes,
-        isr_nodes,
-        offline_replicas,
-        ..Default::default()
-    }
-}
-
-/// Kafka's default for `max.request.partition.size.limit`.
-const PAGE_PARTITIONS_MAX: i32 = 2_000;
 /// Kafka's name for the KRaft metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";

@@ -17,7 +17,7 @@ use super::monitor::Monitor;
 use super::pipe::{Broken, Pipe, Pipes};
 use super::queue_metrics::{self, QueueMetrics};
 use super::tunnel::{self, Tunnel};
-use super::{KafkaApi, brokers};
+use super::{KafkaApi, cluster};
 use crate::config::Settings;
 use crate::store::requests;
 use crate::{TopicDescription, tasks};
@@ -60,12 +60,10 @@ impl Endpoint {
         let tasks = tasks::add_store(host, settings);
         let monitor = Monitor::add(host, queue_metrics::SERVICE);
         listeners.collectors().add(Arc::new(QueueMetrics { monitor, tasks }));
-        let kafka = Arc::new(KafkaApi {
-            disk: Some(Arc::downgrade(host.disk())),
-            recorder: listeners.requests().add_port("kafka"),
-            ..KafkaApi::new(listeners.logins().clone(), settings.clone())
-        });
-        listeners.collectors().add(kafka.metrics.clone());
+        let recorder = listeners.requests().add_port("kafka");
+        let disk = Arc::downgrade(host.disk());
+        let kafka = Arc::new(KafkaApi::new(listeners.logins().clone(), settings.clone(), recorder, Some(disk)));
+        listeners.collectors().add(kafka.shared.metrics.clone());
 
         let session = listeners.local_session().clone();
         let pipes = Pipes { kafka, session, closing: host.closing(), runtime: Handle::current() };
@@ -82,7 +80,7 @@ impl Endpoint {
     /// Serves the clients of `acceptor`. A broker has one address, so that of its first port counts.
     pub(crate) fn accept(&self, host: &mut Host, acceptor: Acceptor, advertise: &HostPort) {
         let kafka = Arc::clone(&self.pipes.kafka);
-        host.client_addrs.set(brokers::ADDRESS, kafka.advertise.get_or_init(|| advertise.clone()).to_string());
+        host.client_addrs.set(cluster::ADDRESS, kafka.shared.cluster.advertise(advertise).to_string());
         let stop = host.closing();
         host.serve(acceptor.serve(stop.clone(), move |stream, client| async move {
             kafka.serve(stream, client, stop).await;
@@ -91,7 +89,7 @@ impl Endpoint {
 
     /// Makes the brokers' addresses depend on the client, as `container.rs` describes.
     pub(crate) fn advertise_from_container(&self) {
-        self.pipes.kafka.container.get_or_init(Container::default);
+        self.pipes.kafka.shared.brokers.container.get_or_init(Container::default);
     }
 
     /// Runs a task on the member's runtime. It can be called from any thread, and after that runtime has ended.
@@ -101,12 +99,12 @@ impl Endpoint {
 
     /// Looks a topic up in the local replica, to route requests. It checks no permission, because those requests do.
     pub(crate) async fn describe(&self, topic: &str) -> Option<TopicDescription> {
-        self.pipes.kafka.read_local(requests::describe_topics(vec![topic.into()])).await.ok()?.pop()?.ok()
+        self.pipes.kafka.shared.router.read_local(requests::describe_topics(vec![topic.into()])).await.ok()?.pop()?.ok()
     }
 
     /// Whether this member knows the group's leader. A write that is held back until then has certainly had no effect.
     pub(crate) fn has_leader(&self, group: GroupId) -> bool {
-        self.pipes.kafka.member_client.topology().borrow().leader_of(group).is_some()
+        self.pipes.kafka.shared.member_client.topology().borrow().leader_of(group).is_some()
     }
 
     /// Sends a request to a member that serves its group, and returns the response.
@@ -147,14 +145,16 @@ impl Endpoint {
     /// Prefers the local replica, then the leader, then any voter. Returns `None` if it reaches none of them.
     fn route(&self, group: GroupId) -> Option<Route> {
         let kafka = &self.pipes.kafka;
-        if kafka.hosts(group) {
+        if kafka.shared.cluster.hosts(group) {
             return Some(Route::Local);
         }
-        let topology = kafka.member_client.topology();
+        let topology = kafka.shared.member_client.topology();
         let topology = topology.borrow();
         let voters = topology.placement.rows.get(&group)?.voters();
         let mut candidates = topology.leader_of(group).into_iter().chain(voters);
-        candidates.find(|node| *node != topology.node && kafka.reaches(&topology, *node)).map(Route::Remote)
+        candidates
+            .find(|node| *node != topology.node && kafka.shared.cluster.reaches(&topology, *node))
+            .map(Route::Remote)
     }
 
     /// Returns when requests for `group` no longer go to `member`. The relay would wait for a dead member forever.

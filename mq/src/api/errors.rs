@@ -8,6 +8,7 @@
 
 use triune_member::api::RequestError;
 
+use crate::consumer_group::ConsumerGroupReply;
 use crate::store::requests::ItemResults;
 use crate::wire::ErrorCode;
 use crate::{BatchError, QueueError, SettingError, TopicDescription};
@@ -197,4 +198,8 @@ pub(super) fn topics_of(
         Ok(topics) => each(topics),
         Err(error) => all_rejected(count, &error, kind),
     }
+}
+
+pub(super) fn consumer_group_result(reply: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
+    reply.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
 }

@@ -1,4 +1,4 @@
-//! Fetch and ListOffsets.
+//! Fetch.
 //!
 //! The partitions of a request may be in several groups. Each group returns a plan, whose records may still have to be
 //! read from disk.
@@ -12,45 +12,54 @@
 //! 3. An error that may come from lag is confirmed with a linearizable read before the client sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
+use triune_member::MemberClient;
 use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::{GroupId, Nanos};
 
-use super::errors::{Kind, Rejection, Results, all_rejected, each, lookup_name, merge, topics_of};
+use super::cluster::Cluster;
+use super::errors::{Kind, Rejection, Results, all_rejected, each, lookup_name, topics_of};
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
-use super::routing::{Part, in_request_order};
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::response_budget::{ResponseBudget, SMALL_BYTES_MAX};
+use super::routing::{Part, Router, in_request_order};
+use super::{LEADER_WAIT_MAX, Shared, permits};
 use crate::store::{limits, requests};
-use crate::tasks::reads::{finish, finish_fetch};
+use crate::tasks::reads::finish_fetch;
 use crate::wire::{
-    AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
-    ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
+    AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse, Records,
 };
-use crate::{
-    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched, FoundOffset,
-    OFFSETS_TOPIC, OffsetQuery, OffsetTarget,
-};
+use crate::{Aborted, FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetched};
 
-/// Kafka's `isolation.level`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IsolationLevel {
-    /// A partition ends at its high watermark.
-    ReadUncommitted,
-    /// A partition ends at its last stable offset.
-    ReadCommitted,
+/// Reads records from the local replicas.
+#[derive(Debug)]
+pub(super) struct FetchHandler {
+    member_client: Arc<MemberClient>,
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+    response_budget: Arc<ResponseBudget>,
+    /// The memory that large requests share while they wait. A permit is a byte.
+    pub(super) request_budget: Semaphore,
 }
 
-impl IsolationLevel {
-    const fn from_wire(level: i8) -> Self {
-        if level == READ_COMMITTED { Self::ReadCommitted } else { Self::ReadUncommitted }
+impl FetchHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+            response_budget: Arc::clone(&shared.response_budget),
+            request_budget: Semaphore::new(permits(&shared.member_client, limits::FETCH_REQUEST_BYTES)),
+        }
     }
-}
 
-impl KafkaApi {
     /// Serves a Fetch. The caller keeps `reservation` until the response is written.
     pub(super) async fn fetch<'a>(
         &'a self,
@@ -87,13 +96,13 @@ impl KafkaApi {
         let _request_reservation = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
             let bytes = bytes.min(self.member_client.gauges().max(limits::FETCH_REQUEST_BYTES));
-            self.fetch_requests.acquire_many(bytes as u32).await.ok()
+            self.request_budget.acquire_many(bytes as u32).await.ok()
         } else {
             None
         };
 
         let mut results = self.fetch_partitions(&request, reservation).await;
-        if !self.reserve_after_read(results.iter().flatten().map(size).sum(), reservation) {
+        if !self.response_budget.reserve_after_read(results.iter().flatten().map(size).sum(), reservation) {
             // There is no memory for the largest batch. The consumer will fetch it again.
             if let Some(largest) = results.iter_mut().flatten().max_by_key(|fetched| size(fetched)) {
                 drop_records(largest);
@@ -120,7 +129,7 @@ impl KafkaApi {
         for topic in &mut response.responses {
             let Err(code) = permissions.topic(AclOperation::Read, &topic.topic) else { continue };
             for partition in topic.partitions.iter_mut().filter(|partition| partition.error_code != code) {
-                *partition = self.fetched(partition.partition_index, Err(code.into()));
+                *partition = fetched(&self.metrics, partition.partition_index, Err(code.into()));
             }
         }
         response
@@ -132,118 +141,22 @@ impl KafkaApi {
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
     }
 
-    pub(super) async fn list_offsets(
-        &self,
-        permissions: &Permissions,
-        request: ListOffsetsRequest,
-    ) -> ListOffsetsResponse {
-        let mut queries = Vec::new();
-        let mut checks = Vec::new();
-        let mut seen = BTreeSet::new();
-        for topic in &request.topics {
-            if let Err(code) = permissions.topic(AclOperation::Describe, &topic.name) {
-                checks.resize(checks.len() + topic.partitions.len(), Err(code.into()));
-                continue;
-            }
-            let name = lookup_name(&topic.name);
-            for wanted in &topic.partitions {
-                // A search by time may read 1 MiB, so a request must not repeat it.
-                if !name.is_empty() && !seen.insert((name, wanted.partition_index)) {
-                    checks.push(Err(ErrorCode::INVALID_REQUEST.into()));
-                    continue;
-                }
-                match check_epoch(wanted.current_leader_epoch).and(target(wanted.timestamp)) {
-                    Ok(target) => {
-                        queries.push(OffsetQuery { topic: name.into(), partition: wanted.partition_index, target });
-                        checks.push(Ok(()));
-                    }
-                    Err(rejection) => checks.push(Err(rejection)),
-                }
-            }
-        }
-
-        // The queue does not know the views, so its results for those are replaced.
-        let of_view = queries.iter().enumerate().filter(|(_, query)| crate::names::is_view(&query.topic));
-        let of_view: Vec<_> = of_view.map(|(place, query)| (place, query.clone())).collect();
-        let find =
-            |group, queries| self.find_offsets(group, queries, IsolationLevel::from_wire(request.isolation_level));
-        let mut found = self.scatter(queries, |it| (&it.topic, it.partition), find).await;
-        for (place, OffsetQuery { topic, partition, target }) in of_view {
-            *found.get_mut(place).expect("each query has a result") = if topic == OFFSETS_TOPIC {
-                self.find_commit(permissions, partition, target).await
-            } else {
-                self.find_audit_entry(partition, target).await
-            };
-        }
-
-        let mut results = merge(checks, found);
-        let topics = request.topics.into_iter().map(|topic| {
-            let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
-                let mut response =
-                    ListOffsetsPartitionResponse { partition_index: wanted.partition_index, ..Default::default() };
-                match result {
-                    Ok(FoundOffset { offset, timestamp_ms }) => {
-                        response.offset = offset;
-                        response.timestamp = timestamp_ms;
-                        response.leader_epoch = if offset < 0 { -1 } else { 0 };
-                    }
-                    Err(rejection) => response.error_code = self.metrics.count(rejection.code),
-                }
-                response
-            });
-            ListOffsetsTopicResponse { partitions: partitions.collect(), name: topic.name }
-        });
-        ListOffsetsResponse { throttle_time_ms: 0, topics: topics.collect() }
-    }
-
-    /// Looks up offsets in `group`.
-    pub(super) async fn find_offsets(
-        &self,
-        group: GroupId,
-        mut queries: Vec<OffsetQuery>,
-        isolation: IsolationLevel,
-    ) -> Results<FoundOffset> {
-        let count = queries.len();
-        if isolation == IsolationLevel::ReadCommitted {
-            // The same read also gets each partition's end, as a second query.
-            queries.extend_from_within(..);
-            for query in queries.iter_mut().skip(count) {
-                query.target = OffsetTarget::LastStable;
-            }
-        }
-        let call = requests::list_offsets(queries).linearizable();
-        let mut found = match self.call_in(group, call, LEADER_WAIT_MAX).await {
-            Ok(plan) => each(finish(plan).await),
-            Err(error) => all_rejected(count, &error, Kind::Read),
-        };
-        // An offset at or after the end becomes the end, or "not found" if it belongs to a record.
-        let ends = found.split_off(count);
-        for (end, found) in ends.into_iter().zip(&mut found) {
-            if let (Ok(end), Ok(found)) = (end, found)
-                && found.offset >= end.offset
-            {
-                *found = if found.timestamp_ms == -1 { end } else { FoundOffset { offset: -1, timestamp_ms: -1 } };
-            }
-        }
-        found
-    }
-
     /// Returns a replica in the consumer's rack for each partition, or nothing if this member is in it (KIP-392).
     async fn nearer_brokers(&self, request: &FetchRequest) -> Vec<Option<i32>> {
         let rack = request.rack_id.as_str();
-        if rack.is_empty() || self.settings.zone.as_deref() == Some(rack) {
+        if rack.is_empty() || self.cluster.zone() == Some(rack) {
             return Vec::new();
         }
         let names = request.topics.iter().map(|topic| lookup_name(&topic.topic).to_owned()).collect();
         let found =
-            topics_of(self.read_local(requests::describe_topics(names)).await, request.topics.len(), Kind::Read);
-        let capacity = self.capacity();
+            topics_of(self.router.read_local(requests::describe_topics(names)).await, request.topics.len(), Kind::Read);
+        let capacity = self.cluster.capacity();
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let replica_hosts_of = |group| {
             let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
-            let leader = leader.filter(|member| self.reaches(&topology, member.node()));
-            self.replica_hosts(&topology, group, leader.map(|member| member.ordinal.cast_signed()), None)
+            let leader = leader.filter(|member| self.cluster.reaches(&topology, member.node()));
+            self.cluster.replica_hosts(&topology, group, leader.map(|member| member.ordinal.cast_signed()), None)
         };
 
         let mut by_group = BTreeMap::new();
@@ -274,7 +187,7 @@ impl KafkaApi {
     ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let began = Instant::now();
-        let (mut results, isolated) = if self.is_sharded() {
+        let (mut results, isolated) = if self.router.is_sharded() {
             Box::pin(self.fetch_from_groups(fetch, reservation)).await
         } else {
             let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), reservation).await;
@@ -313,7 +226,7 @@ impl KafkaApi {
         let count = fetch.partitions.len();
         let mut reply = self.plan_or_redirect(group, fetch).await;
         if let Ok(plan) = &reply
-            && !self.reserve(plan.bytes_max(), reservation)
+            && !self.response_budget.reserve(plan.bytes_max(), reservation)
         {
             drop(reply);
             reply =
@@ -329,9 +242,9 @@ impl KafkaApi {
         mut fetch: Fetch,
         reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> (Results<Fetched>, Vec<usize>) {
-        let parts = self.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
+        let parts = self.router.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
         fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
-        let hosted: Vec<_> = parts.iter().filter(|part| self.hosts(part.group)).collect();
+        let hosted: Vec<_> = parts.iter().filter(|part| self.cluster.hosts(part.group)).collect();
         if hosted.len() < parts.len() {
             // This member lacks a replica of some partitions, and the consumer must learn that soon. A failure is
             // delayed by `ERROR_DELAY` anyway, so the other partitions wait that long for records.
@@ -373,7 +286,7 @@ impl KafkaApi {
             };
             let mut reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             if let Ok(plan) = &reply
-                && !self.reserve(used + plan.bytes_max(), reservation)
+                && !self.response_budget.reserve(used + plan.bytes_max(), reservation)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
                 reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;
@@ -403,51 +316,9 @@ impl KafkaApi {
         (in_request_order(parts.iter().flat_map(|part| part.positions.clone()).collect(), all), isolated())
     }
 
-    /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
-    /// member follows the group's log.
-    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, RequestError> {
-        let read = |fetch| self.call_in(group, requests::fetch(fetch).local(), LEADER_WAIT_MAX);
-        if self.member_client.is_following(group) {
-            self.member_client.while_following(group, read(fetch)).await
-        } else {
-            read(Fetch { wait: Nanos::ZERO, ..fetch }).await
-        }
-    }
-
     async fn plan_or_redirect(&self, group: GroupId, fetch: Fetch) -> Result<FetchPlan, RequestError> {
-        self.redirect_if_slow(group)?;
-        self.plan(group, fetch).await
-    }
-
-    /// Extends `reservation` for a response of this size. Returns false if the budget is used up.
-    fn reserve<'a>(&'a self, bytes: usize, reservation: &mut Option<SemaphorePermit<'a>>) -> bool {
-        if bytes <= SMALL_BYTES_MAX {
-            return true;
-        }
-        let missing = bytes.saturating_sub(reservation.as_ref().map_or(0, SemaphorePermit::num_permits));
-        let Ok(mut more) = self.fetch_responses.try_acquire_many(missing as u32) else {
-            self.metrics.shortened_fetches.inc();
-            return false;
-        };
-        if let Some(reserved) = reservation.take() {
-            more.merge(reserved);
-        }
-        *reservation = Some(more);
-        true
-    }
-
-    /// Extends `reservation` for the `bytes` that were really read, and returns whether that succeeded. A first batch
-    /// may exceed all limits, so its size is known only once it is read.
-    pub(super) fn reserve_after_read<'a>(
-        &'a self,
-        bytes: usize,
-        reservation: &mut Option<SemaphorePermit<'a>>,
-    ) -> bool {
-        let reserved = reservation.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
-        let budget = self.member_client.gauges().max(limits::FETCH_RESPONSE_BYTES);
-        // One batch of the default size may exceed the reservation. A response that is larger than the whole budget
-        // takes all of it, or it could never be sent.
-        bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), reservation)
+        self.cluster.redirect_if_slow(group)?;
+        self.router.plan_fetch(group, fetch).await
     }
 
     /// Retries, as a linearizable read, the partitions whose error may come from lag.
@@ -462,11 +333,11 @@ impl KafkaApi {
         let confirm = |group, partitions: Vec<_>| {
             let count = partitions.len();
             let query = requests::fetch(Fetch { partitions, ..fetch.clone() });
-            async move { finished(count, self.call_in(group, query.linearizable(), wait_max).await).await }
+            async move { finished(count, self.router.call_in(group, query.linearizable(), wait_max).await).await }
         };
 
-        let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
-        if has_records(results) || self.is_sharded() {
+        let mut confirmed = self.router.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
+        if has_records(results) || self.router.is_sharded() {
             // Even a limit of 0 lets a first batch through. It is dropped, because the other partitions or groups may
             // have used up the request's limit.
             for fetched in confirmed.iter_mut().flatten() {
@@ -485,39 +356,44 @@ impl KafkaApi {
     ) -> FetchResponse {
         let topics = request.topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter().zip(&mut results);
-            let partitions = partitions.map(|(wanted, result)| self.fetched(wanted.partition, result)).collect();
+            let partitions =
+                partitions.map(|(wanted, result)| fetched(&self.metrics, wanted.partition, result)).collect();
             FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions }
         });
         FetchResponse { responses: topics.collect(), ..Default::default() }
     }
+}
 
-    pub(super) fn fetched(&self, partition_index: i32, result: Result<Fetched, Rejection>) -> FetchPartitionResponse {
-        let blank = FetchPartitionResponse {
-            partition_index,
-            high_watermark: -1,
-            aborted_transactions: Some(Vec::new()),
-            ..Default::default()
-        };
-        let to_wire = |Aborted { producer_id, first_offset, .. }| AbortedTransaction { producer_id, first_offset };
-        match result.map(Fetched::without_ended_aborts) {
-            Ok(Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records }) => {
-                FetchPartitionResponse {
-                    high_watermark,
-                    last_stable_offset,
-                    aborted_transactions: Some(aborted.into_iter().map(to_wire).collect()),
-                    log_start_offset,
-                    records: Records(records),
-                    ..blank
-                }
+pub(super) fn fetched(
+    metrics: &KafkaMetrics,
+    partition_index: i32,
+    result: Result<Fetched, Rejection>,
+) -> FetchPartitionResponse {
+    let blank = FetchPartitionResponse {
+        partition_index,
+        high_watermark: -1,
+        aborted_transactions: Some(Vec::new()),
+        ..Default::default()
+    };
+    let to_wire = |Aborted { producer_id, first_offset, .. }| AbortedTransaction { producer_id, first_offset };
+    match result.map(Fetched::without_ended_aborts) {
+        Ok(Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records }) => {
+            FetchPartitionResponse {
+                high_watermark,
+                last_stable_offset,
+                aborted_transactions: Some(aborted.into_iter().map(to_wire).collect()),
+                log_start_offset,
+                records: Records(records),
+                ..blank
             }
-            Err(rejection) => FetchPartitionResponse { error_code: self.metrics.count(rejection.code), ..blank },
         }
+        Err(rejection) => FetchPartitionResponse { error_code: metrics.count(rejection.code), ..blank },
     }
 }
 
 /// Checks a client's leader epoch. Every partition stays in epoch 0, and -1 means any, so a client with another epoch
 /// has it from another cluster.
-fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
+pub(super) fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
     match current_leader_epoch {
         -1 | 0 => Ok(()),
         1.. => Err(ErrorCode::UNKNOWN_LEADER_EPOCH.into()),
@@ -600,29 +476,13 @@ async fn finished(count: usize, reply: Result<FetchPlan, RequestError>) -> Resul
     }
 }
 
-/// Decodes the timestamp of ListOffsets, whose negative values name special offsets.
-fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
-    match timestamp {
-        0.. => Ok(OffsetTarget::Time(timestamp)),
-        -1 => Ok(OffsetTarget::Latest),
-        -2 => Ok(OffsetTarget::Earliest),
-        -3 => Ok(OffsetTarget::MaxTimestamp),
-        -4 => Ok(OffsetTarget::EarliestLocal),
-        -5 => Ok(OffsetTarget::LatestTiered),
-        -6 => Ok(OffsetTarget::EarliestPending),
-        _ => Err(ErrorCode::UNSUPPORTED_VERSION.into()),
-    }
-}
-
-const READ_COMMITTED: i8 = 1;
+pub(super) const READ_COMMITTED: i8 = 1;
 /// The minimum time before a Fetch fails. Consumers retry a failed one immediately.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// The longest poll. It bounds how long a consumer stays at an isolated member.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long healthy partitions wait while the error of another one is confirmed.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
-/// Up to this size, a request or a response needs no reservation in the budget. By default, one batch can be as large.
-const SMALL_BYTES_MAX: usize = 1 << 20;
 /// The longest poll of a large request, for whose memory others may be waiting. It is Kafka's default for any poll.
 const LARGE_WAIT_MS_MAX: i32 = 500;
 

@@ -10,6 +10,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
 use triune_listener::metrics::{Collector, MemberStatus, Page};
 
+use super::errors::Rejection;
 use super::recording;
 use crate::wire::{ApiKey, ErrorCode};
 
@@ -46,6 +47,15 @@ impl KafkaMetrics {
         }
         code
     }
+
+    /// Counts an error, and returns it as the two fields of a response.
+    pub(super) fn outcome<T>(&self, result: Result<T, Rejection>) -> (ErrorCode, Option<String>) {
+        match result {
+            Ok(_) => (ErrorCode::NONE, None),
+            Err(Rejection { code, message }) => (self.count(code), Some(message)),
+        }
+    }
+
     /// Adds these metrics to a scrape.
     fn export(&self, page: &mut Page) {
         let Self {

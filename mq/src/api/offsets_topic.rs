@@ -5,18 +5,32 @@
 //! describe.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use triune_member::MemberClient;
 use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 
 use super::errors::{Kind, Rejection};
+use super::fetch::fetched;
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::rewind::adjust_commits;
+use super::routing::Router;
+use super::{LEADER_WAIT_MAX, Shared};
 use crate::consumer_group::{Commit, CommitPage, CommitsFrom};
 use crate::store::requests;
 use crate::wire::{ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
 use crate::{Batch, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetTarget, QueueError};
+
+/// Reads the commits of consumer groups as the records of a topic.
+#[derive(Debug)]
+pub(super) struct OffsetsTopic {
+    member_client: Arc<MemberClient>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+}
 
 /// The part of a Fetch that reads a view: this one, or that of the audit log.
 pub(super) struct ViewFetch {
@@ -46,7 +60,15 @@ impl ViewFetch {
     }
 }
 
-impl KafkaApi {
+impl OffsetsTopic {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+        }
+    }
+
     /// Adds the view's partitions to `response`.
     pub(super) async fn fetch_commits(
         &self,
@@ -58,7 +80,11 @@ impl KafkaApi {
         let share = bytes_max / topic.partitions.len().max(1);
         let mut partitions = Vec::new();
         for wanted in &topic.partitions {
-            partitions.push(self.fetched(wanted.partition, self.read_commits(permissions, wanted, share).await));
+            partitions.push(fetched(
+                &self.metrics,
+                wanted.partition,
+                self.read_commits(permissions, wanted, share).await,
+            ));
         }
         if partitions.iter().all(|partition| partition.records.0.is_empty()) {
             sleep(wait).await;
@@ -121,7 +147,7 @@ impl KafkaApi {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
-        self.adjust_commits(&mut page.commits).await;
+        adjust_commits(&self.router, &mut page.commits).await;
         let batches = to_batches(permissions, &page.commits, self.member_client.clock.now().wall_offset_ms);
         Ok(Fetched {
             high_watermark: page.end,
@@ -143,7 +169,10 @@ impl KafkaApi {
             return Err(QueueError::UnknownTopicOrPartition.into());
         }
         let call = requests::commit_page(from, bytes_max).with_consistency(consistency);
-        self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await.map_err(|error| Rejection::rejected(&error, Kind::Read))
+        self.router
+            .call_in(FIRST_GROUP, call, LEADER_WAIT_MAX)
+            .await
+            .map_err(|error| Rejection::rejected(&error, Kind::Read))
     }
 }
 

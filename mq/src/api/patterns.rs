@@ -11,50 +11,49 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::KafkaApi;
-use super::consumer_groups::consumer_group_result;
+use super::catalog::all_topics;
+use super::errors::consumer_group_result;
 use super::permissions::{AclOperation, Permissions};
+use super::routing::Router;
 use crate::Pattern;
 use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 
-impl KafkaApi {
-    /// Checks the permissions for a heartbeat, and returns the topics that the consumer's pattern matches.
-    ///
-    /// The result is empty if the consumer has no pattern, or if the coordinator already knows these matches.
-    pub(super) async fn subscription(
-        &self,
-        permissions: &Permissions,
-        request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<Matches, ErrorCode> {
-        permissions.consumer_group(AclOperation::Read, &request.group_id)?;
-        request
-            .subscribed_topic_names
-            .iter()
-            .flatten()
-            .try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
-        if let Some(pattern) = &request.subscribed_topic_regex {
-            return self.match_topics(permissions, pattern).await;
-        }
-        let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
-        let ConsumerGroupReply::Matches(known) =
-            consumer_group_result(self.read_local(requests::read_consumer_group(query)).await)
-        else {
-            return Err(ErrorCode::NOT_COORDINATOR);
-        };
-        Ok(if_changed(&known, self.match_topics(permissions, &known.pattern)).await)
+/// Checks the permissions for a heartbeat, and returns the topics that the consumer's pattern matches.
+///
+/// The result is empty if the consumer has no pattern, or if the coordinator already knows these matches.
+pub(super) async fn subscription(
+    router: &Router,
+    permissions: &Permissions,
+    request: &ConsumerGroupHeartbeatRequest,
+) -> Result<Matches, ErrorCode> {
+    permissions.consumer_group(AclOperation::Read, &request.group_id)?;
+    request
+        .subscribed_topic_names
+        .iter()
+        .flatten()
+        .try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
+    if let Some(pattern) = &request.subscribed_topic_regex {
+        return match_topics(router, permissions, pattern).await;
     }
+    let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
+    let ConsumerGroupReply::Matches(known) =
+        consumer_group_result(router.read_local(requests::read_consumer_group(query)).await)
+    else {
+        return Err(ErrorCode::NOT_COORDINATOR);
+    };
+    Ok(if_changed(&known, match_topics(router, permissions, &known.pattern)).await)
+}
 
-    async fn match_topics(&self, permissions: &Permissions, pattern: &str) -> Result<Matches, ErrorCode> {
-        if pattern.is_empty() {
-            return Ok(Matches::default());
-        }
-        let all = self.all_topics(permissions).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
-        let topics = select(pattern.into(), all, |topic| &topic.name).await?;
-        Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
+async fn match_topics(router: &Router, permissions: &Permissions, pattern: &str) -> Result<Matches, ErrorCode> {
+    if pattern.is_empty() {
+        return Ok(Matches::default());
     }
+    let all = all_topics(router, permissions).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
+    let topics = select(pattern.into(), all, |topic| &topic.name).await?;
+    Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
 }
 
 /// Keeps the items whose names match `pattern`. It fails if that takes longer than [`MATCH_TIME_MAX`].

@@ -18,12 +18,13 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use triune_member::DisconnectSignal;
 use triune_member::api::{Call, RequestError, RequestId};
 use triune_member::store::Ops;
+use triune_member::{DisconnectSignal, MemberClient};
 use triune_transport::GroupId;
 
-use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX, request_stamp};
+use super::cluster::Cluster;
+use super::{BUSY_PAUSE, LEADER_WAIT_MAX, request_stamp};
 use crate::store::Op;
 use crate::store::requests::{ItemResults, append_results};
 use crate::{Append, Appended};
@@ -59,37 +60,23 @@ impl PipelineOrder {
         while ahead.changed().await.is_ok() {}
     }
 
-    /// Waits until the pipeline ahead has announced a call other than `tried`. Returns `None` once that pipeline has
-    /// ended.
-    async fn predecessor(&self, group: GroupId, tried: Option<RequestId>) -> Option<RequestId> {
-        let mut ahead = self.ahead.clone().filter(|ahead| ahead.has_changed().is_ok())?;
-        let untried = |calls: &LastCalls| calls.get(&group).copied().filter(|call| Some(*call) != tried);
-        let calls = ahead.wait_for(|calls| untried(calls).is_some()).await.ok()?;
-        untried(&calls)
-    }
-
-    fn announce(&self, group: GroupId, call: RequestId) {
-        self.own.send_modify(|calls| _ = calls.insert(group, call));
-    }
-}
-
-impl KafkaApi {
     /// Logs one entry of a pipeline behind those of the earlier pipelines, and retries it while the member is busy.
     /// `is_last` says that the pipeline has no further entry for this group.
-    pub(super) async fn produce_in_order(
+    pub(super) async fn produce(
         &self,
-        order: &PipelineOrder,
+        member_client: &MemberClient,
+        cluster: &Cluster,
         group: GroupId,
         appends: Vec<Append>,
         is_last: bool,
     ) -> Result<ItemResults<Appended>, RequestError> {
         let op = Op::Produce(appends);
         debug_assert!(op.stamp().is_none(), "a batch outside a transaction needs no stamp");
-        let mut previous = order.predecessor(group, None).await;
-        if self.is_leaderless(group) {
+        let mut previous = self.predecessor(group, None).await;
+        if cluster.is_leaderless(group) {
             return Err(RequestError::NoLeader);
         }
-        self.redirect_if_slow(group)?;
+        cluster.redirect_if_slow(group)?;
 
         let ops = Ops::One(op.into());
         let deadline = Instant::now() + LEADER_WAIT_MAX;
@@ -104,16 +91,16 @@ impl KafkaApi {
                 None => Call::Write { group, ops: ops.clone() },
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            let pending = self.member_client.call(call).timeout(left).start();
+            let pending = member_client.call(call).timeout(left).start();
             if is_last {
-                order.announce(group, pending.id());
+                self.announce(group, pending.id());
             }
 
             match pending.await.map_err(|error| error.rejection) {
                 Ok((_, reply)) => {
                     return Ok(append_results(reply.downcast().expect("the queue responds to its own calls")));
                 }
-                Err(RequestError::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
+                Err(RequestError::Busy) if previous.is_some() => previous = self.predecessor(group, previous).await,
                 Err(RequestError::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
                 Err(rejection) => {
                     request_stamp::after_failure(&rejection);
@@ -121,5 +108,18 @@ impl KafkaApi {
                 }
             }
         }
+    }
+
+    /// Waits until the pipeline ahead has announced a call other than `tried`. Returns `None` once that pipeline has
+    /// ended.
+    async fn predecessor(&self, group: GroupId, tried: Option<RequestId>) -> Option<RequestId> {
+        let mut ahead = self.ahead.clone().filter(|ahead| ahead.has_changed().is_ok())?;
+        let untried = |calls: &LastCalls| calls.get(&group).copied().filter(|call| Some(*call) != tried);
+        let calls = ahead.wait_for(|calls| untried(calls).is_some()).await.ok()?;
+        untried(&calls)
+    }
+
+    fn announce(&self, group: GroupId, call: RequestId) {
+        self.own.send_modify(|calls| _ = calls.insert(group, call));
     }
 }

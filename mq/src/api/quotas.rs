@@ -1,12 +1,15 @@
-//! DescribeClientQuotas and AlterClientQuotas. `throttle` enforces the quotas.
+//! DescribeClientQuotas and AlterClientQuotas. `throttle.rs` enforces the quotas.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::KafkaApi;
+use super::Shared;
 use super::errors::{Rejection, passed};
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
-use super::throttle::{NAME_BYTES_MAX, QuotaBucket, REFRESH_INTERVAL};
-use crate::store::requests;
+use super::routing::Router;
+use super::throttle::{NAME_BYTES_MAX, QuotaBucket, REFRESH_INTERVAL, Throttle};
+use crate::store::{limits, requests};
 use crate::wire::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, DescribeClientQuotasRequest,
     DescribeClientQuotasResponse, ErrorCode, QuotaAlteration, QuotaEntity, QuotaEntry, QuotaFilter, QuotaOp,
@@ -14,7 +17,23 @@ use crate::wire::{
 };
 use crate::{Entity, QuotaChange, QuotaKey};
 
-impl KafkaApi {
+/// Describes and changes client quotas, and keeps this member's throttle up to date with them.
+#[derive(Debug)]
+pub(super) struct QuotasHandler {
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+    pub(super) throttle: Throttle,
+}
+
+impl QuotasHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+            throttle: Throttle::new(shared.member_client.gauges().max(limits::QUOTA_CLIENTS)),
+        }
+    }
+
     /// Watches the quotas of the local replica. It never returns.
     pub(super) async fn watch_quotas(&self) {
         loop {
@@ -27,7 +46,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn refresh_quotas(&self) {
-        if let Ok(quotas) = self.read_local(requests::quotas()).await {
+        if let Ok(quotas) = self.router.read_local(requests::quotas()).await {
             self.throttle.set_quotas(quotas);
         }
     }
@@ -47,7 +66,7 @@ impl KafkaApi {
         request: DescribeClientQuotasRequest,
     ) -> DescribeClientQuotasResponse {
         let found = self.find_quotas(permissions, &request).await;
-        let (error_code, error_message) = self.outcome(found.as_ref().map_err(Rejection::clone));
+        let (error_code, error_message) = self.metrics.outcome(found.as_ref().map_err(Rejection::clone));
         DescribeClientQuotasResponse { throttle_time_ms: 0, error_code, error_message, entries: found.ok() }
     }
 
@@ -60,7 +79,7 @@ impl KafkaApi {
         let all: Vec<_> = changes.into_iter().flatten().collect();
         let stored = if request.validate_only || all.is_empty() { Ok(()) } else { self.store_quotas(all).await };
         let entries = request.entries.into_iter().zip(checks).map(|(entry, check)| {
-            let (error_code, error_message) = self.outcome(check.and(stored.clone()));
+            let (error_code, error_message) = self.metrics.outcome(check.and(stored.clone()));
             AlteredQuota { error_code, error_message, entity: entry.entity }
         });
         AlterClientQuotasResponse { throttle_time_ms: 0, entries: entries.collect() }
@@ -73,7 +92,7 @@ impl KafkaApi {
                 format!("one request changes at most {CHANGES_MAX} quotas"),
             ));
         }
-        let quotas = self.write(requests::alter_quotas(changes)).await?.ok_or_else(too_many)?;
+        let quotas = self.router.write(requests::alter_quotas(changes)).await?.ok_or_else(too_many)?;
         self.throttle.set_quotas(quotas);
         Ok(())
     }
@@ -88,7 +107,7 @@ impl KafkaApi {
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
         }
-        let quotas = self.read(requests::quotas()).await?;
+        let quotas = self.router.read(requests::quotas()).await?;
         let mut by_entity = BTreeMap::<_, Vec<_>>::new();
         for (QuotaKey { entity, consumes }, rate) in quotas.iter() {
             let key = if *consumes { CONSUMER_RATE } else { PRODUCER_RATE }.into();

@@ -13,17 +13,22 @@ use tokio::time::{Instant, timeout_at};
 use triune_listener::login::random;
 use triune_member::api::{Call, Output, RequestError};
 use triune_member::store::Ops;
-use triune_member::{DisconnectSignal, Observer};
+use triune_member::{DisconnectSignal, MemberClient, Observer};
 use triune_transport::GroupId;
 use triune_transport::tcp::Unread;
 
-use super::KafkaApi;
 use crate::store::Op;
 use crate::store::stamping::{Connection, Progress};
 
 /// The member's progress, for all connections.
 #[derive(Debug, Default)]
 pub(super) struct SharedProgress(Mutex<Progress>);
+
+impl SharedProgress {
+    pub(super) fn now(&self) -> Progress {
+        self.0.lock().clone()
+    }
+}
 
 impl Observer for SharedProgress {
     fn observe(&self, output: Output) -> Option<Output> {
@@ -40,14 +45,9 @@ tokio::task_local! {
     static CONNECTION: RefCell<Connection>;
 }
 
-/// Returns the member's current progress.
-pub(super) fn now(kafka: &KafkaApi) -> Progress {
-    kafka.progress.0.lock().clone()
-}
-
 /// Runs the task of one connection.
-pub(super) fn scope<F: Future>(kafka: &KafkaApi, serve: F) -> impl Future<Output = F::Output> + use<F> {
-    CONNECTION.scope(Connection::new(u64::from_le_bytes(random()), now(kafka)).into(), serve)
+pub(super) fn scope<F: Future>(progress: &SharedProgress, serve: F) -> impl Future<Output = F::Output> + use<F> {
+    CONNECTION.scope(Connection::new(u64::from_le_bytes(random()), progress.now()).into(), serve)
 }
 
 /// Changes the state of the current connection. It does nothing outside the task of a connection.
@@ -57,10 +57,10 @@ pub(super) fn update(change: impl FnOnce(&mut Connection)) {
 
 /// Keeps an idle connection's state current. Run it while the connection waits for a request. It records that nothing
 /// had arrived when the term changed, so that the next request is not suspected of having waited through the election.
-pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
-    let mut topology = kafka.member_client.topology();
+pub(super) async fn follow_terms(member_client: &MemberClient, progress: &SharedProgress) -> Infallible {
+    let mut topology = member_client.topology();
     while topology.changed().await.is_ok() {
-        let now = now(kafka);
+        let now = progress.now();
         if DisconnectSignal::current().unread() == Unread::Nothing {
             update(|connection| connection.still_idle(now));
         }
@@ -70,16 +70,20 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
 
 /// Returns the call with its stamp, if it is a write that needs one. Fails if the client has disconnected during a long
 /// wait.
-pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<Call, RequestError> {
+pub(super) async fn add(
+    member_client: &MemberClient,
+    progress: &SharedProgress,
+    group: GroupId,
+    call: Call,
+) -> Result<Call, RequestError> {
     let Call::Write { ops: Ops::One(op), .. } = call else { return Ok(call) };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
     let Some(stamp) = op.stamp() else { return Ok(Call::write(op)) };
     let client = DisconnectSignal::current();
     let now = if op.goes_to_any_broker() {
-        progress_after(kafka.member_client.execute(Call::CatchUp(group)), || now(kafka), || client.has_hung_up())
-            .await?
+        progress_after(member_client.execute(Call::CatchUp(group)), || progress.now(), || client.has_hung_up()).await?
     } else {
-        now(kafka)
+        progress.now()
     };
     // The socket is checked last: the client must still have been connected when these sequence numbers were known.
     let has_hung_up = client.has_hung_up();

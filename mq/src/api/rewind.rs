@@ -18,7 +18,7 @@ use triune_member::api::FIRST_GROUP;
 use triune_member::placement::is_data_group;
 use triune_transport::GroupId;
 
-use super::KafkaApi;
+use super::routing::Router;
 use crate::consumer_group::Commit;
 use crate::store::PartitionRange;
 use crate::store::requests::{self, QueueCall};
@@ -55,95 +55,93 @@ impl RewoundPartitions {
     }
 }
 
-impl KafkaApi {
-    /// Adjusts the response to an OffsetFetch. It also fills in the offsets that `consumer_group/interruption.rs`
-    /// describes, and fails with a retriable code if one of those cannot be determined.
-    pub(super) async fn adjust_offsets(
-        &self,
-        group_id: &str,
-        topics: &mut [OffsetFetchResponseTopic],
-    ) -> Result<(), ErrorCode> {
-        let mut wanted = BTreeMap::new();
-        for topic in &*topics {
-            wanted.insert(topic.name.clone(), topic.partitions.iter().map(|it| it.partition_index).collect());
-        }
-        let rewound = self.rewound_partitions(wanted).await;
-        if rewound.ranges.is_empty() && !rewound.is_incomplete {
-            return Ok(());
-        }
+/// Adjusts the response to an OffsetFetch. It also fills in the offsets that `consumer_group/interruption.rs`
+/// describes, and fails with a retriable code if one of those cannot be determined.
+pub(super) async fn adjust_offsets(
+    router: &Router,
+    group_id: &str,
+    topics: &mut [OffsetFetchResponseTopic],
+) -> Result<(), ErrorCode> {
+    let mut wanted = BTreeMap::new();
+    for topic in &*topics {
+        wanted.insert(topic.name.clone(), topic.partitions.iter().map(|it| it.partition_index).collect());
+    }
+    let rewound = rewound_partitions(router, wanted).await;
+    if rewound.ranges.is_empty() && !rewound.is_incomplete {
+        return Ok(());
+    }
 
-        let call = requests::interrupted_topics(group_id.into()).local();
-        let interrupted = self.try_call(FIRST_GROUP, call).await;
-        for OffsetFetchResponseTopic { name, partitions, .. } in topics {
-            let was_interrupted = interrupted.as_ref().map(|names| names.binary_search(name).is_ok());
-            for partition in partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
-                partition.committed_offset =
-                    rewound.adjust(name, partition.partition_index, partition.committed_offset, was_interrupted)?;
+    let call = requests::interrupted_topics(group_id.into()).local();
+    let interrupted = try_call(router, FIRST_GROUP, call).await;
+    for OffsetFetchResponseTopic { name, partitions, .. } in topics {
+        let was_interrupted = interrupted.as_ref().map(|names| names.binary_search(name).is_ok());
+        for partition in partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
+            partition.committed_offset =
+                rewound.adjust(name, partition.partition_index, partition.committed_offset, was_interrupted)?;
+        }
+    }
+    Ok(())
+}
+
+/// Adjusts the records of `__consumer_offsets`.
+pub(super) async fn adjust_commits(router: &Router, commits: &mut [Commit]) {
+    let mut wanted = BTreeMap::<String, Vec<i32>>::new();
+    for Commit { key, .. } in &*commits {
+        wanted.entry(key.topic.clone()).or_default().push(key.partition);
+    }
+    let rewound = rewound_partitions(router, wanted).await;
+    for Commit { key, value, .. } in commits {
+        if let Some((offset, ..)) = value
+            && let Some(range) = rewound.get(&key.topic, key.partition)
+        {
+            *offset = range.gaps.skip(*offset);
+        }
+    }
+}
+
+/// Looks up partitions in their groups. In a cluster without a rewind, that takes one local read.
+async fn rewound_partitions(router: &Router, mut wanted: BTreeMap<String, Vec<i32>>) -> RewoundPartitions {
+    let mut found = RewoundPartitions::default();
+    if wanted.is_empty() {
+        return found;
+    }
+
+    let call = requests::rewound_topics(wanted.keys().cloned().collect()).local();
+    let topics = try_call(router, FIRST_GROUP, call).await;
+    found.is_incomplete = topics.is_none();
+    let mut by_group = BTreeMap::<u32, Vec<TopicPartitions>>::new();
+    for topic in topics.into_iter().flatten() {
+        let indexes = wanted.remove(&topic.name).unwrap_or_default();
+        for index in indexes.into_iter().filter(|index| (0..topic.partitions).contains(index)) {
+            let topics = by_group.entry(topic.placement.group_of(index)).or_default();
+            match topics.last_mut().filter(|last| last.name == topic.name) {
+                Some(last) => last.partitions.push(index),
+                None => topics.push(TopicPartitions { name: topic.name.clone(), partitions: vec![index] }),
             }
         }
-        Ok(())
     }
 
-    /// Adjusts the records of `__consumer_offsets`.
-    pub(super) async fn adjust_commits(&self, commits: &mut [Commit]) {
-        let mut wanted = BTreeMap::<String, Vec<i32>>::new();
-        for Commit { key, .. } in &*commits {
-            wanted.entry(key.topic.clone()).or_default().push(key.partition);
-        }
-        let rewound = self.rewound_partitions(wanted).await;
-        for Commit { key, value, .. } in commits {
-            if let Some((offset, ..)) = value
-                && let Some(range) = rewound.get(&key.topic, key.partition)
-            {
-                *offset = range.gaps.skip(*offset);
-            }
-        }
+    let mut reads = Vec::new();
+    for (group, topics) in by_group {
+        let group = GroupId(group);
+        let call = if is_data_group(group) {
+            requests::partition_ranges_from_leader(topics)
+        } else {
+            requests::partition_ranges(topics).local()
+        };
+        reads.push(try_call(router, group, call));
     }
-
-    /// Looks up partitions in their groups. In a cluster without a rewind, that takes one local read.
-    async fn rewound_partitions(&self, mut wanted: BTreeMap<String, Vec<i32>>) -> RewoundPartitions {
-        let mut found = RewoundPartitions::default();
-        if wanted.is_empty() {
-            return found;
-        }
-
-        let call = requests::rewound_topics(wanted.keys().cloned().collect()).local();
-        let topics = self.try_call(FIRST_GROUP, call).await;
-        found.is_incomplete = topics.is_none();
-        let mut by_group = BTreeMap::<u32, Vec<TopicPartitions>>::new();
-        for topic in topics.into_iter().flatten() {
-            let indexes = wanted.remove(&topic.name).unwrap_or_default();
-            for index in indexes.into_iter().filter(|index| (0..topic.partitions).contains(index)) {
-                let topics = by_group.entry(topic.placement.group_of(index)).or_default();
-                match topics.last_mut().filter(|last| last.name == topic.name) {
-                    Some(last) => last.partitions.push(index),
-                    None => topics.push(TopicPartitions { name: topic.name.clone(), partitions: vec![index] }),
-                }
-            }
-        }
-
-        let mut reads = Vec::new();
-        for (group, topics) in by_group {
-            let group = GroupId(group);
-            let call = if is_data_group(group) {
-                requests::partition_ranges_from_leader(topics)
-            } else {
-                requests::partition_ranges(topics).local()
-            };
-            reads.push(self.try_call(group, call));
-        }
-        let replies = join_all(reads).await;
-        found.is_incomplete |= replies.iter().any(Option::is_none);
-        for topic in replies.into_iter().flatten().flatten() {
-            found.ranges.entry(topic.name).or_default().extend(topic.partitions.into_iter().map(|it| (it.index, it)));
-        }
-        found
+    let replies = join_all(reads).await;
+    found.is_incomplete |= replies.iter().any(Option::is_none);
+    for topic in replies.into_iter().flatten().flatten() {
+        found.ranges.entry(topic.name).or_default().extend(topic.partitions.into_iter().map(|it| (it.index, it)));
     }
+    found
+}
 
-    async fn try_call<T>(&self, group: GroupId, call: QueueCall<Vec<T>>) -> Option<Vec<T>> {
-        // A local read has no time limit of its own, and waits until its group has been through the rewind.
-        timeout(WAIT_MAX, self.call_in(group, call, WAIT_MAX)).await.ok()?.ok()
-    }
+async fn try_call<T>(router: &Router, group: GroupId, call: QueueCall<Vec<T>>) -> Option<Vec<T>> {
+    // A local read has no time limit of its own, and waits until its group has been through the rewind.
+    timeout(WAIT_MAX, router.call_in(group, call, WAIT_MAX)).await.ok()?.ok()
 }
 
 /// Long enough for an election, and far shorter than the timeouts of clients.

@@ -1,20 +1,27 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
 //!
-//! A transaction's coordinator is in group 0. `branches.rs` writes to the data groups.
+//! A transaction's coordinator is in group 0. `produce/branches.rs` writes to the data groups.
 //!
 //! `v2` marks a request that uses transaction protocol version 2 (KIP-890).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
+use triune_member::MemberClient;
 use triune_member::api::RequestError;
 use triune_transport::GroupId;
 
+use super::brokers::BrokerDirectory;
+use super::catalog::distinct;
+use super::consumer_groups::take_denied;
 use super::errors::{Kind, Results, all_rejected, code_of};
+use super::metrics::KafkaMetrics;
 use super::patterns::select;
 use super::permissions::{AclOperation, Permissions};
-use super::topic_ids::unnamed;
-use super::topics::distinct;
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::routing::Router;
+use super::topic_ids::{name_topics, unnamed};
+use super::{LEADER_WAIT_MAX, Shared, unexpected};
 use crate::check_topic_name;
 use crate::store::requests;
 use crate::store::routing::by_topic;
@@ -28,7 +35,28 @@ use crate::wire::{
     TxnOffsetCommitResponseTopic, TxnPartitionsResponse,
 };
 
-impl KafkaApi {
+/// Passes the requests about transactions to their coordinator.
+#[derive(Debug)]
+pub(super) struct TransactionsHandler {
+    member_client: Arc<MemberClient>,
+    router: Arc<Router>,
+    brokers: Arc<BrokerDirectory>,
+    metrics: Arc<KafkaMetrics>,
+    /// The longest timeout that a producer may choose for its transactions.
+    timeout_max: Duration,
+}
+
+impl TransactionsHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            router: Arc::clone(&shared.router),
+            brokers: Arc::clone(&shared.brokers),
+            metrics: Arc::clone(&shared.metrics),
+            timeout_max: shared.settings.transaction_timeout_max,
+        }
+    }
+
     pub(super) async fn init_transactions(
         &self,
         permissions: &Permissions,
@@ -39,7 +67,7 @@ impl KafkaApi {
             request;
         // A timeout above the limit is not rejected here. It becomes 0, which the coordinator rejects, so that a
         // missing permission is reported first.
-        let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.settings.transaction_timeout_max.as_millis();
+        let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.timeout_max.as_millis();
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
         let reply = self.change_transaction(permissions, op).await;
@@ -86,7 +114,7 @@ impl KafkaApi {
     }
 
     /// Commits offsets in a transaction. With `redirects`, the client may have come here for a
-    /// [removed broker](Self::removed_brokers), and is told to look for the coordinator.
+    /// [removed broker](BrokerDirectory::removed_brokers), and is told to look for the coordinator.
     pub(super) async fn txn_offset_commit(
         &self,
         permissions: &Permissions,
@@ -94,9 +122,10 @@ impl KafkaApi {
         version: i16,
         redirects: bool,
     ) -> TxnOffsetCommitResponse {
-        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+        let by_id = unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)));
+        let ids = name_topics(&self.router, by_id).await;
         let mut commit = to_commit(request.clone());
-        let denied = self.take_denied(permissions, &mut commit);
+        let denied = take_denied(&self.metrics, permissions, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let reply = if redirects {
@@ -154,7 +183,7 @@ impl KafkaApi {
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
 
-        let mut transaction_states = match self.read(requests::describe_transactions(ids.clone())).await {
+        let mut transaction_states = match self.router.read(requests::describe_transactions(ids.clone())).await {
             Ok(states) => states,
             Err(error) => ids.into_iter().map(|id| failed(id, self.metrics.count(rejection_code(&error)))).collect(),
         };
@@ -179,9 +208,9 @@ impl KafkaApi {
     ) -> ListTransactionsResponse {
         let now_ms = self.member_client.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
-        let mut transaction_states = match self.read(requests::list_transactions(before_ms)).await {
+        let mut transaction_states = match self.router.read(requests::list_transactions(before_ms)).await {
             // Clients query every broker and concatenate the lists, so only one broker returns any.
-            Ok(states) if self.serves_lists().await => states,
+            Ok(states) if self.brokers.serves_lists().await => states,
             Ok(_) => Vec::new(),
             Err(error) => {
                 return ListTransactionsResponse {
@@ -232,7 +261,7 @@ impl KafkaApi {
 
         let items = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name.clone(), *index)));
         let read = |group, items| self.read_producers(group, items);
-        let mut results = self.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
+        let mut results = self.router.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
         for (name, indexes) in wanted {
             let found = indexes.into_iter().zip(&mut results);
             let partitions = found.map(|(index, result)| result.unwrap_or_else(|error| failed(index, error.code)));
@@ -244,7 +273,7 @@ impl KafkaApi {
     /// Describes the producers of `partitions`, which must be distinct.
     async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = requests::describe_producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.call_in(group, query.linearizable(), LEADER_WAIT_MAX).await {
+        match self.router.call_in(group, query.linearizable(), LEADER_WAIT_MAX).await {
             Ok(topics) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Err(error) => all_rejected(partitions.len(), &error, Kind::Read),
         }
@@ -259,7 +288,7 @@ impl KafkaApi {
             _ => Ok(()),
         };
         match permissions.transactional_id(AclOperation::Write, &op.transactional_id).and(group) {
-            Ok(()) => transaction_result(self.write(requests::change_transaction(op)).await),
+            Ok(()) => transaction_result(self.router.write(requests::change_transaction(op)).await),
             Err(code) => TransactionReply::Failed(code),
         }
     }

@@ -193,7 +193,7 @@ mod tests {
         let settings = Settings { disk_free_bytes_min: 0, ..Settings::default() };
         let listeners = Listeners::new(host, triune_listener::Settings::default());
         tasks::add_store(host, &settings);
-        let kafka = Arc::new(KafkaApi::new(listeners.logins().clone(), settings));
+        let kafka = Arc::new(KafkaApi::new(listeners.logins().clone(), settings, Default::default(), None));
         Pipes { kafka, session: listeners.local_session().clone(), closing: host.closing(), runtime: Handle::current() }
     }
 

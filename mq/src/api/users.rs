@@ -5,27 +5,40 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use triune_listener::login::Mechanism;
+use triune_listener::login::{Logins, Mechanism};
 use triune_member::users::{Accounts, Password, Principal, User};
 
-use super::KafkaApi;
+use super::Shared;
 use super::acls::role_of;
 use super::auditing::change_of_permissions;
+use super::catalog::distinct;
 use super::errors::{Kind, Rejection, code_of};
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
 use super::recording::record_changes;
-use super::topics::distinct;
 use crate::wire::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult, ErrorCode, ScramCredentialUpsertion,
 };
 
+/// Translates between Kafka's SCRAM credentials and the passwords of the user table.
+#[derive(Debug)]
+pub(super) struct UsersHandler {
+    metrics: Arc<KafkaMetrics>,
+    logins: Logins,
+}
+
 /// The number of a mechanism, and the new credential or `None` to delete it.
 type Change<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 
-impl KafkaApi {
+impl UsersHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self { metrics: Arc::clone(&shared.metrics), logins: shared.logins.clone() }
+    }
+
     pub(super) async fn describe_credentials(
         &self,
         permissions: &Permissions,
@@ -77,7 +90,7 @@ impl KafkaApi {
                 Ok(()) => self.logins.edit_user(by, name, edit).await,
                 Err(code) => Err(Rejection::from(code)),
             };
-            let (error_code, error_message) = self.outcome(edited);
+            let (error_code, error_message) = self.metrics.outcome(edited);
             let action = if changes.iter().any(|(_, new)| new.is_some()) { "set" } else { "delete" };
             record_changes(change_of_permissions(format!("{action} the password of {name}"), error_code));
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });

@@ -5,19 +5,33 @@
 //!   and have no effect. Accepting them lets tools that set them work.
 //! - The others reflect a member's flags, and are read-only.
 //!
-//! `configs.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
+//! `mod.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
 //! empty for all brokers.
 
+use std::sync::Arc;
+
+use triune_member::MemberClient;
 use triune_storage::layout;
 
-use super::KafkaApi;
-use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
-use super::errors::{Rejection, Results};
-use super::partitions::AlterMode;
-use super::permissions::{AclOperation, Permissions};
+use super::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
+use crate::api::Shared;
+use crate::api::catalog::AlterMode;
+use crate::api::cluster::Cluster;
+use crate::api::errors::Rejection;
+use crate::api::permissions::{AclOperation, Permissions};
+use crate::api::routing::Router;
 use crate::store::{limits, requests};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
-use crate::{BrokerChange, BrokerSettings, NewTopic, Setting, Settings};
+use crate::{BrokerChange, BrokerSettings, Setting, Settings};
+
+/// Describes and changes the settings of brokers. The read-only ones are this member's.
+#[derive(Debug)]
+pub(super) struct BrokerConfigs {
+    member_client: Arc<MemberClient>,
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    settings: Arc<crate::config::Settings>,
+}
 
 /// A read-only setting of a broker.
 struct Flag {
@@ -28,7 +42,16 @@ struct Flag {
     advice: &'static str,
 }
 
-impl KafkaApi {
+impl BrokerConfigs {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            settings: Arc::clone(&shared.settings),
+        }
+    }
+
     /// Describes the settings of `broker`. The empty name selects the cluster-wide dynamic defaults.
     pub(super) async fn describe_broker(
         &self,
@@ -94,38 +117,13 @@ impl KafkaApi {
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
         if mode == AlterMode::Apply {
-            self.write(requests::alter_brokers(change)).await?;
+            self.router.write(requests::alter_brokers(change)).await?;
         }
         Ok(())
     }
 
-    /// Rejects new tiered topics if there is no bucket, or if their settings conflict with the defaults.
-    ///
-    /// The local retention of a tiered topic must not exceed its total retention, which may come from the defaults.
-    pub(super) async fn check_tiered_topics(&self, topics: &mut Results<NewTopic>) {
-        if !topics.iter().flatten().any(|topic| topic.settings.is_tiered()) {
-            return;
-        }
-        let brokers = match self.require_bucket() {
-            Ok(()) => self.broker_settings().await,
-            Err(rejection) => Err(rejection),
-        };
-
-        for result in topics {
-            let Some(topic) = result.as_ref().ok().filter(|topic| topic.settings.is_tiered()) else { continue };
-            let settings = topic.settings.clone().with_defaults(self.settings.topic_defaults());
-            let checked = match &brokers {
-                Ok(brokers) => brokers.for_new_topic(settings).check().map_err(Rejection::from),
-                Err(rejection) => Err(rejection.clone()),
-            };
-            if let Err(rejection) = checked {
-                *result = Err(rejection);
-            }
-        }
-    }
-
     async fn broker_settings(&self) -> Result<BrokerSettings, Rejection> {
-        Ok(self.read(requests::broker_settings()).await?)
+        Ok(self.router.read(requests::broker_settings()).await?)
     }
 
     /// Adds the edit of one setting to `change`. The text of an error continues a sentence that starts with its name.
@@ -135,7 +133,7 @@ impl KafkaApi {
         let for_topics = Setting::ALL.iter().find(|setting| setting.broker_name() == Some(name));
         if let Some(setting) = for_topics.filter(|_| broker.is_empty()) {
             // The majority of the replicas is the highest valid `min.insync.replicas`.
-            change.topic_defaults.push(edit(*setting, config, self.majority())?);
+            change.topic_defaults.push(edit(*setting, config, self.cluster.majority())?);
         } else if let Some((_, kind, _)) = STORED.iter().find(|(stored, ..)| *stored == name) {
             change.stored.insert(key(broker, name), if deletes { String::new() } else { stored_value(*kind, config)? });
         } else if !deletes {
@@ -167,12 +165,12 @@ impl KafkaApi {
             Some(value.to_string())
         }
         let own = &self.settings;
-        let factor = self.capacity().default_factor();
+        let factor = self.cluster.capacity().default_factor();
         let fixed = "it is fixed";
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
         let delay_ms = own.initial_rebalance_delay.as_millis();
         let timeout_ms = own.transaction_timeout_max.as_millis();
-        let advertised = self.advertise.get().map(|addr| format!("CLIENT://{addr}"));
+        let advertised = self.cluster.advertised().map(|addr| format!("CLIENT://{addr}"));
         // `max` looks up this member's setting of a limit.
         let connections = self.member_client.gauges().max(limits::CONNECTIONS);
         [

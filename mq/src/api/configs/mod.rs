@@ -1,27 +1,50 @@
-//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs, and the settings of topics in them.
+//! DescribeConfigs, AlterConfigs, IncrementalAlterConfigs and ListConfigResources, and the settings of topics in them.
 //!
-//! `broker_configs.rs` has the settings of brokers, and `share/settings.rs` those of share groups.
+//! `brokers.rs` has the settings of brokers, and `share_groups.rs` those of share groups.
+
+mod brokers;
+mod share_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures_util::stream::{self, StreamExt as _};
 
-use super::KafkaApi;
+use self::brokers::BrokerConfigs;
+use self::share_groups::{check_group_configs, configure_group, describe_group_configs, group_config_names};
+use super::Shared;
+use super::brokers::BrokerDirectory;
+use super::catalog::{AlterMode, alter_topics, topic_names};
+use super::cluster::Cluster;
 use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
-use super::partitions::AlterMode;
+use super::frames::Closed;
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
+use super::routing::Router;
 use crate::store::requests;
 use crate::wire::{
-    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
-    CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
-    DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResource, RESOURCE_BROKER, RESOURCE_GROUP, RESOURCE_TOPIC,
+    AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigResource,
+    CreatableTopicConfig, CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource,
+    DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, ListConfigResourcesRequest,
+    ListConfigResourcesResponse, RESOURCE_BROKER, RESOURCE_GROUP, RESOURCE_TOPIC,
 };
 use crate::{QueueError, Setting, SettingEdit, Settings, TopicChange, TopicDescription, check_topic_name, settings};
 
+/// Describes and changes the settings of topics, brokers and share groups.
+#[derive(Debug)]
+pub(super) struct ConfigsHandler {
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    brokers: Arc<BrokerDirectory>,
+    metrics: Arc<KafkaMetrics>,
+    settings: Arc<crate::config::Settings>,
+    broker_configs: BrokerConfigs,
+}
+
 /// The type of a setting's value. The numbers are the protocol's.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Type {
+enum Type {
     Boolean = 1,
     String = 2,
     Int = 3,
@@ -32,7 +55,7 @@ pub(super) enum Type {
 
 /// Where a value comes from. The numbers are the protocol's.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Source {
+enum Source {
     Topic = 1,
     OneBroker = 2,
     AllBrokers = 3,
@@ -42,7 +65,7 @@ pub(super) enum Source {
 }
 
 /// One setting in a DescribeConfigs response.
-pub(super) type Described = DescribeConfigsResourceResult;
+type Described = DescribeConfigsResourceResult;
 
 /// What happens to the settings that a request omits.
 #[derive(Clone, Copy, PartialEq)]
@@ -53,7 +76,18 @@ pub(super) enum Omitted {
     Reset,
 }
 
-impl KafkaApi {
+impl ConfigsHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            brokers: Arc::clone(&shared.brokers),
+            metrics: Arc::clone(&shared.metrics),
+            settings: Arc::clone(&shared.settings),
+            broker_configs: BrokerConfigs::new(shared),
+        }
+    }
+
     pub(super) async fn describe_configs(
         &self,
         permissions: &Permissions,
@@ -65,8 +99,11 @@ impl KafkaApi {
 
         // One read looks up every name as a topic. The results for brokers and groups are ignored.
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
-        let topics =
-            topics_of(self.read(requests::describe_topics(names)).await, request.resources.len(), Kind::Metadata);
+        let topics = topics_of(
+            self.router.read(requests::describe_topics(names)).await,
+            request.resources.len(),
+            Kind::Metadata,
+        );
 
         let resources = request.resources.into_iter().zip(topics);
         let synonyms = request.include_synonyms;
@@ -107,21 +144,58 @@ impl KafkaApi {
         let mut responses = Vec::new();
         for (resource, topic) in request.resources.into_iter().zip(topics) {
             let result = match resource.resource_type {
-                RESOURCE_GROUP => match self.check_group_configs(permissions, &resource, omitted) {
-                    Ok(configure) if mode == AlterMode::Apply => self.configure_group(configure).await,
+                RESOURCE_GROUP => match check_group_configs(permissions, &resource, omitted) {
+                    Ok(configure) if mode == AlterMode::Apply => configure_group(&self.router, configure).await,
                     checked => checked.map(drop),
                 },
-                RESOURCE_BROKER => match self.broker_change(permissions, &resource, omitted) {
-                    Ok(change) => self.alter_brokers(change, mode).await,
+                RESOURCE_BROKER => match self.broker_configs.broker_change(permissions, &resource, omitted) {
+                    Ok(change) => self.broker_configs.alter_brokers(change, mode).await,
                     Err(rejection) => Err(rejection),
                 },
                 _ => topic.map(drop),
             };
-            let (error_code, error_message) = self.outcome(result);
+            let (error_code, error_message) = self.metrics.outcome(result);
             let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
             responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
         }
         AlterConfigsResponse { throttle_time_ms: 0, responses }
+    }
+
+    /// Lists the config resources. Version 0 lists only client metrics subscriptions, and there are none.
+    pub(super) async fn list_config_resources(
+        &self,
+        permissions: &Permissions,
+        request: ListConfigResourcesRequest,
+        version: i16,
+    ) -> Result<ListConfigResourcesResponse, Closed> {
+        let mut response = ListConfigResourcesResponse {
+            error_code: self.metrics.count(permissions.cluster(AclOperation::DescribeConfigs).into()),
+            ..Default::default()
+        };
+        if version == 0 || response.error_code != ErrorCode::NONE {
+            return Ok(response);
+        }
+
+        let brokers = self.brokers.brokers().await.ok_or(Closed::NoCluster)?;
+        let brokers: Vec<_> = brokers.all.iter().map(|broker| broker.node_id.to_string()).collect();
+        let share_groups = match group_config_names(&self.router).await {
+            Ok(names) => names,
+            Err(code) => {
+                response.error_code = self.metrics.count(code);
+                Vec::new()
+            }
+        };
+        let topics = topic_names(&self.router, permissions).await?;
+
+        for (resource_type, names) in
+            [(RESOURCE_BROKER, brokers), (RESOURCE_TOPIC, topics), (RESOURCE_GROUP, share_groups)]
+        {
+            if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
+                let resources = names.into_iter().map(|resource_name| ConfigResource { resource_name, resource_type });
+                response.config_resources.extend(resources);
+            }
+        }
+        Ok(response)
     }
 
     async fn describe_resource(
@@ -136,8 +210,8 @@ impl KafkaApi {
             RESOURCE_TOPIC => check_topic(permissions, AclOperation::DescribeConfigs, &resource_name)
                 .and(topic)
                 .map(|it| describe(&it.settings)),
-            RESOURCE_GROUP => Box::pin(self.describe_group_configs(permissions, &resource_name)).await,
-            RESOURCE_BROKER => Box::pin(self.describe_broker(permissions, &resource_name)).await,
+            RESOURCE_GROUP => Box::pin(describe_group_configs(&self.router, permissions, &resource_name)).await,
+            RESOURCE_BROKER => Box::pin(self.broker_configs.describe_broker(permissions, &resource_name)).await,
             _ => Err(no_settings()),
         };
         let (mut configs, result) = match found {
@@ -152,7 +226,7 @@ impl KafkaApi {
                 config.synonyms = Vec::new();
             }
         }
-        let (error_code, error_message) = self.outcome(result);
+        let (error_code, error_message) = self.metrics.outcome(result);
         DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
     }
 
@@ -171,24 +245,20 @@ impl KafkaApi {
         if omitted == Omitted::Reset {
             all.extend(Setting::ALL.iter().map(|setting| setting.reset()));
         }
-        all.extend(edits(&resource.configs, self.majority())?);
+        all.extend(edits(&resource.configs, self.cluster.majority())?);
         if all.iter().any(SettingEdit::enables_tiering) {
-            self.require_bucket()?;
+            require_bucket(&self.settings)?;
         }
         Ok(TopicChange { name: resource.resource_name.clone(), edits: all, ..TopicChange::default() })
-    }
-
-    /// Fails if this member has no bucket for tiered storage. That is a local setting, so the queue cannot check it
-    /// when it applies a change.
-    pub(super) fn require_bucket(&self) -> Result<(), Rejection> {
-        if self.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }
 
     /// Changes topic settings. It does a dry run first, because only the resulting settings can be validated.
     async fn alter_topic_settings(&self, changes: Results<TopicChange>, mode: AlterMode) -> Results<TopicDescription> {
         let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
-        let tried =
-            self.alter_topics(changes.clone(), AlterMode::ValidateOnly).await.into_iter().map(|it| it.and_then(check));
+        let tried = alter_topics(&self.router, changes.clone(), AlterMode::ValidateOnly)
+            .await
+            .into_iter()
+            .map(|it| it.and_then(check));
         if mode == AlterMode::ValidateOnly {
             return tried.collect();
         }
@@ -196,8 +266,14 @@ impl KafkaApi {
         if valid.iter().all(Result::is_err) {
             return valid.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        self.alter_topics(valid, AlterMode::Apply).await
+        alter_topics(&self.router, valid, AlterMode::Apply).await
     }
+}
+
+/// Fails if this member has no bucket for tiered storage. That is a local setting, so the queue cannot check it
+/// when it applies a change.
+pub(super) fn require_bucket(settings: &crate::config::Settings) -> Result<(), Rejection> {
+    if settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
 }
 
 /// Parses the settings of a new topic. As in Kafka, the last value of a duplicate name wins.
@@ -217,7 +293,7 @@ pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
 }
 
 /// Checks the rules that apply to a change of any resource.
-pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection> {
+fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection> {
     let names: BTreeSet<_> = configs.iter().map(|config| &config.name).collect();
     let operations = AlterableConfig::SET..=AlterableConfig::SUBTRACT;
     let fault = if names.len() < configs.len() {
@@ -235,7 +311,7 @@ pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection
 /// Parses the change of one setting. The text of an error continues a sentence that starts with the setting's name.
 ///
 /// `majority` is the number of replicas that acknowledge a record, so `min.insync.replicas` cannot promise more.
-pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) -> Result<SettingEdit, String> {
+fn edit(setting: Setting, config: &AlterableConfig, majority: usize) -> Result<SettingEdit, String> {
     let edit = match (config.config_operation, &config.value) {
         (AlterableConfig::DELETE, _) => return Ok(setting.reset()),
         (_, None) => return Err("needs a value".into()),
@@ -255,11 +331,7 @@ pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) 
 }
 
 /// Describes one setting. `values` has the effective value, followed by the synonyms that it overrides.
-pub(super) fn described<'a>(
-    name: &str,
-    kind: Type,
-    values: impl IntoIterator<Item = (&'a str, Source, String)>,
-) -> Described {
+fn described<'a>(name: &str, kind: Type, values: impl IntoIterator<Item = (&'a str, Source, String)>) -> Described {
     let synonym = |(name, source, value): (&str, Source, String)| DescribeConfigsSynonym {
         name: name.into(),
         value: Some(value),
@@ -272,7 +344,7 @@ pub(super) fn described<'a>(
 }
 
 /// Describes a setting under the name that it has for a topic or for a broker.
-pub(super) fn describe_setting(name: &str, setting: Setting, settings: &Settings) -> Described {
+fn describe_setting(name: &str, setting: Setting, settings: &Settings) -> Described {
     let own = settings.overrides(setting).then(|| (name, Source::Topic, settings.text(setting)));
     let source = if settings.inherits(setting) { Source::AllBrokers } else { Source::Default };
     let default =

@@ -1,73 +1,71 @@
 //! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 //!
-//! The handlers in `configs.rs` call this file for a resource of Kafka's type `GROUP`. The settings are kept in
+//! `mod.rs` calls this file for a resource of Kafka's type `GROUP`. The settings are kept in
 //! group 0. `Kind` selects the Kafka error code for a request error.
 
 use std::collections::BTreeMap;
+
 use triune_member::api::{Consistency, FIRST_GROUP};
 
-use super::super::KafkaApi;
-use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
-use super::super::errors::{Kind, Rejection};
-use super::super::permissions::{AclOperation, Permissions};
-use super::{code_in, coordinator_code};
+use super::{Described, Omitted, Source, Type, check_request, described};
+use crate::api::errors::{Kind, Rejection};
+use crate::api::permissions::{AclOperation, Permissions};
+use crate::api::routing::Router;
+use crate::api::share::{code_in, coordinator_code, share_settings, write_share};
 use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op};
 use crate::store::requests;
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 
-impl KafkaApi {
-    pub(in crate::api) async fn describe_group_configs(
-        &self,
-        permissions: &Permissions,
-        id: &str,
-    ) -> Result<Vec<Described>, Rejection> {
-        check_group(permissions, AclOperation::DescribeConfigs, id)?;
-        let found = self.share_settings(id, Consistency::Linearizable).await;
-        // The second value says whether the share group exists. An id can have settings before that.
-        let (settings, _) = found.map_err(|rejection| Rejection::rejected(&rejection, Kind::Metadata))?;
-        let configs = GroupSetting::ALL.into_iter().map(|setting| {
-            let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
-            described(setting.name(), type_of(setting), [(setting.name(), source, settings.text(setting).into())])
-        });
-        Ok(configs.collect())
-    }
+pub(super) async fn describe_group_configs(
+    router: &Router,
+    permissions: &Permissions,
+    id: &str,
+) -> Result<Vec<Described>, Rejection> {
+    check_group(permissions, AclOperation::DescribeConfigs, id)?;
+    let found = share_settings(router, id, Consistency::Linearizable).await;
+    // The second value says whether the share group exists. An id can have settings before that.
+    let (settings, _) = found.map_err(|rejection| Rejection::rejected(&rejection, Kind::Metadata))?;
+    let configs = GroupSetting::ALL.into_iter().map(|setting| {
+        let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
+        described(setting.name(), type_of(setting), [(setting.name(), source, settings.text(setting).into())])
+    });
+    Ok(configs.collect())
+}
 
-    /// Checks a request to change a share group's settings, and returns the change to log.
-    pub(in crate::api) fn check_group_configs(
-        &self,
-        permissions: &Permissions,
-        resource: &IncrementalAlterConfigsResource,
-        omitted: Omitted,
-    ) -> Result<Configure, Rejection> {
-        check_group(permissions, AclOperation::AlterConfigs, &resource.resource_name)?;
-        check_request(&resource.configs)?;
-        let mut edits = BTreeMap::new();
-        for config in &resource.configs {
-            // As for topics, deleting an unknown setting is allowed.
-            if config.config_operation != AlterableConfig::DELETE || GroupSetting::named(&config.name).is_some() {
-                edits.insert(config.name.clone(), edit(permissions, config)?);
-            }
+pub(super) async fn configure_group(router: &Router, configure: Configure) -> Result<(), Rejection> {
+    let outcome = write_share(router, FIRST_GROUP, Op::Configure(configure)).await;
+    let reply = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
+    Ok(code_in(&reply).into_result()?)
+}
+
+/// Lists the share groups, and the names that only have settings.
+pub(super) async fn group_config_names(router: &Router) -> Result<Vec<String>, ErrorCode> {
+    router.read(requests::share_group_names()).await.map_err(coordinator_code)
+}
+
+/// Checks a request to change a share group's settings, and returns the change to log.
+pub(super) fn check_group_configs(
+    permissions: &Permissions,
+    resource: &IncrementalAlterConfigsResource,
+    omitted: Omitted,
+) -> Result<Configure, Rejection> {
+    check_group(permissions, AclOperation::AlterConfigs, &resource.resource_name)?;
+    check_request(&resource.configs)?;
+    let mut edits = BTreeMap::new();
+    for config in &resource.configs {
+        // As for topics, deleting an unknown setting is allowed.
+        if config.config_operation != AlterableConfig::DELETE || GroupSetting::named(&config.name).is_some() {
+            edits.insert(config.name.clone(), edit(permissions, config)?);
         }
-        if omitted == Omitted::Reset {
-            for setting in GroupSetting::ALL {
-                // The default is `None`, which deletes a setting that the request does not name.
-                edits.entry(setting.name().into()).or_default();
-            }
+    }
+    if omitted == Omitted::Reset {
+        for setting in GroupSetting::ALL {
+            // The default is `None`, which deletes a setting that the request does not name.
+            edits.entry(setting.name().into()).or_default();
         }
-        Ok(Configure { group_id: resource.resource_name.clone(), edits })
     }
-
-    pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
-        let outcome = self.write_share(FIRST_GROUP, Op::Configure(configure)).await;
-        let reply = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
-        Ok(code_in(&reply).into_result()?)
-    }
-
-    /// Lists the share groups, and the names that only have settings.
-    pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
-        self.read(requests::share_group_names()).await.map_err(coordinator_code)
-    }
+    Ok(Configure { group_id: resource.resource_name.clone(), edits })
 }
 
 fn check_group(permissions: &Permissions, operation: AclOperation, id: &str) -> Result<(), Rejection> {

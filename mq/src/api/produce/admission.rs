@@ -1,7 +1,7 @@
 //! Validates produced batches with their topic's [`Admission`], and caches the topic settings for that.
 //!
 //! A rejected batch is still logged, as a header that has the reason and the producer's sequence numbers but no
-//! records. `produce.rs` gets an `Admitter` and passes each batch through it.
+//! records. `mod.rs` gets an `Admitter` and passes each batch through it.
 //!
 //! The settings come from the local replica of group 0, so a change takes effect slightly later on a lagging member.
 //! Producers do not retry a rejected batch, so a rejection is first confirmed with a linearizable read of the settings.
@@ -10,14 +10,16 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use triune_member::Observer;
 use triune_member::api::{Consistency, FIRST_GROUP, Output};
+use triune_member::{MemberClient, Observer};
 use triune_transport::GroupId;
 
-use super::errors::{Rejection, Results};
-use super::produce::DECODERS;
-use super::topics::distinct;
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::DECODERS;
+use crate::api::LEADER_WAIT_MAX;
+use crate::api::catalog::distinct;
+use crate::api::cluster::Cluster;
+use crate::api::errors::{Rejection, Results};
+use crate::api::routing::Router;
 use crate::batch::Rejected;
 use crate::store::{Event, MqStore, requests};
 use crate::tasks::reads::blocking;
@@ -49,6 +51,57 @@ impl Observer for TopicSettings {
 }
 
 impl TopicSettings {
+    /// Returns the admitter for these batches, or `None` if they are all logged as they are.
+    pub(super) async fn admitter<'a>(
+        &'a self,
+        router: &'a Router,
+        member_client: &'a MemberClient,
+        appends: &[Append],
+    ) -> Option<Admitter<'a>> {
+        if self.are_known_not_to_concern(appends) {
+            return None;
+        }
+        let topics = distinct(appends.iter().map(|append| append.topic.clone()));
+        let settings = Box::pin(self.settings_of(router, &topics, Consistency::Local)).await.unwrap_or_default();
+        Some(Admitter { cache: self, router, member_client, topics, settings, are_current: false })
+    }
+
+    /// Rejects each batch whose topic's `min.insync.replicas` exceeds a majority of `group`. The value was validated
+    /// when it was set, but the group may have fewer voters now.
+    pub(super) async fn check_replicas(
+        &self,
+        router: &Router,
+        cluster: &Cluster,
+        group: GroupId,
+        appends: &[Append],
+    ) -> Results<()> {
+        let needed: Vec<i64> = if let Some(needed) = self.replicas_needed(appends) {
+            needed
+        } else {
+            let topics = distinct(appends.iter().map(|append| append.topic.clone()));
+            let settings = Box::pin(self.settings_of(router, &topics, Consistency::Local)).await.unwrap_or_default();
+            let of = |append: &Append| settings.get(&append.topic).map_or(1, |it| it.get(Setting::MinInsyncReplicas));
+            appends.iter().map(of).collect()
+        };
+        let majority = i64::try_from(cluster.majority_in(group)).unwrap_or(i64::MAX);
+        let rejection = || Rejection::from(ErrorCode::NOT_ENOUGH_REPLICAS);
+        needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(rejection()) }).collect()
+    }
+
+    /// Reads and caches the settings of those `topics` that exist. Returns `None` if the read fails.
+    async fn settings_of(&self, router: &Router, topics: &[String], consistency: Consistency) -> Option<ByName> {
+        let generation = self.0.lock().generation;
+        let query = requests::describe_topics(topics.to_vec());
+        let topics = router.call_in(FIRST_GROUP, query.with_consistency(consistency), LEADER_WAIT_MAX).await.ok()?;
+        let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
+
+        let mut known = self.0.lock();
+        if known.generation == generation {
+            known.by_name.extend(found.clone());
+        }
+        Some(found)
+    }
+
     /// The `min.insync.replicas` of each batch's topic, if all are known.
     fn replicas_needed(&self, appends: &[Append]) -> Option<Vec<i64>> {
         let known = self.0.lock();
@@ -68,7 +121,9 @@ impl TopicSettings {
 /// Admits the batches of one pipeline. It processes them one at a time, because recompressing with the topic's codec
 /// can grow each to its topic's limit.
 pub(super) struct Admitter<'a> {
-    kafka: &'a KafkaApi,
+    cache: &'a TopicSettings,
+    router: &'a Router,
+    member_client: &'a MemberClient,
     topics: Vec<String>,
     settings: ByName,
     /// Whether a linearizable read of the settings was tried.
@@ -82,7 +137,7 @@ impl Admitter<'_> {
         // This replica's settings may be stale, so a rejection is confirmed once with the current ones.
         if admitted.is_rejected() && !self.are_current {
             self.are_current = true;
-            if let Some(current) = self.kafka.settings_of(&self.topics, Consistency::Linearizable).await {
+            if let Some(current) = self.cache.settings_of(self.router, &self.topics, Consistency::Linearizable).await {
                 self.settings = current;
                 admitted = self.admitted(append).await;
             }
@@ -92,7 +147,7 @@ impl Admitter<'_> {
 
     async fn admitted(&self, Append { topic, batch, .. }: &Append) -> Batch {
         let batch = batch.clone();
-        let now_ms = self.kafka.member_client.clock.now().wall_time_ms();
+        let now_ms = self.member_client.clock.now().wall_time_ms();
         match self.settings.get(topic) {
             Some(settings) if (Admission { settings, now_ms }).concerns(&batch) => {
                 let settings = settings.clone();
@@ -104,47 +159,5 @@ impl Admitter<'_> {
             None if batch.bytes().len() > BATCH_BYTES_DEFAULT => batch.rejected(Rejected::NoTopic),
             _ => batch,
         }
-    }
-}
-
-impl KafkaApi {
-    /// Returns the admitter for these batches, or `None` if they are all logged as they are.
-    pub(super) async fn admitter(&self, appends: &[Append]) -> Option<Admitter<'_>> {
-        if self.topic_settings.are_known_not_to_concern(appends) {
-            return None;
-        }
-        let topics = distinct(appends.iter().map(|append| append.topic.clone()));
-        let settings = Box::pin(self.settings_of(&topics, Consistency::Local)).await.unwrap_or_default();
-        Some(Admitter { kafka: self, topics, settings, are_current: false })
-    }
-
-    /// Rejects each batch whose topic's `min.insync.replicas` exceeds a majority of `group`. The value was validated
-    /// when it was set, but the group may have fewer voters now.
-    pub(super) async fn check_replicas(&self, group: GroupId, appends: &[Append]) -> Results<()> {
-        let needed: Vec<i64> = if let Some(needed) = self.topic_settings.replicas_needed(appends) {
-            needed
-        } else {
-            let topics = distinct(appends.iter().map(|append| append.topic.clone()));
-            let settings = Box::pin(self.settings_of(&topics, Consistency::Local)).await.unwrap_or_default();
-            let of = |append: &Append| settings.get(&append.topic).map_or(1, |it| it.get(Setting::MinInsyncReplicas));
-            appends.iter().map(of).collect()
-        };
-        let majority = i64::try_from(self.majority_in(group)).unwrap_or(i64::MAX);
-        let rejection = || Rejection::from(ErrorCode::NOT_ENOUGH_REPLICAS);
-        needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(rejection()) }).collect()
-    }
-
-    /// Reads and caches the settings of those `topics` that exist. Returns `None` if the read fails.
-    async fn settings_of(&self, topics: &[String], consistency: Consistency) -> Option<ByName> {
-        let generation = self.topic_settings.0.lock().generation;
-        let query = requests::describe_topics(topics.to_vec());
-        let topics = self.call_in(FIRST_GROUP, query.with_consistency(consistency), LEADER_WAIT_MAX).await.ok()?;
-        let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
-
-        let mut known = self.topic_settings.0.lock();
-        if known.generation == generation {
-            known.by_name.extend(found.clone());
-        }
-        Some(found)
     }
 }

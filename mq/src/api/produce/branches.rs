@@ -2,22 +2,22 @@
 //!
 //! The group accepts the transaction's writes only after it has learned that the coordinator has joined its branch.
 //!
-//! `produce.rs` calls `append_to_branch`. A group rejects a write to a branch that it does not know with `NOT_JOINED`. It
+//! `mod.rs` calls `append_to_branch`. A group rejects a write to a branch that it does not know with `NOT_JOINED`. It
 //! cannot tell whether the producer is fenced, so the coordinator is then asked for the reason.
 
 use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Results, all_rejected, merge};
-use super::produce::BatchSource;
-use super::transactions::transaction_result;
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::{BatchSource, ProduceHandler};
+use crate::api::LEADER_WAIT_MAX;
+use crate::api::errors::{Kind, Results, all_rejected, merge};
+use crate::api::transactions::transaction_result;
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 use crate::transaction::{Sender, TransactionReply};
 use crate::wire::ErrorCode;
 use crate::{Append, Appended};
 
-impl KafkaApi {
+impl ProduceHandler {
     /// Joins the branch in `group` if necessary, and appends the batches there.
     pub(super) async fn append_to_branch(
         &self,
@@ -27,7 +27,7 @@ impl KafkaApi {
     ) -> Results<Appended> {
         // Fail immediately if this member lacks the group, or the group lacks a leader. The coordinator would otherwise
         // log a join for a write that cannot succeed here, and wait for its delivery.
-        if let Err(error) = self.check_data_group(group) {
+        if let Err(error) = self.cluster.check_data_group(group) {
             return all_rejected(appends.len(), &error, Kind::Produce);
         }
         // There is no join if none of the batches is transactional. They are then appended without a sender.
@@ -67,14 +67,14 @@ impl KafkaApi {
     async fn join_branch(&self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
         while let JoinStep::Call(group, call) = step {
-            step = join.on_response(self.call_in(group, call, LEADER_WAIT_MAX).await);
+            step = join.on_response(self.router.call_in(group, call, LEADER_WAIT_MAX).await);
         }
         step
     }
 
     /// Asks the coordinator why a branch that was joined has rejected a write.
     async fn explain_not_joined(&self, join: Join) -> ErrorCode {
-        failure_of(self.call_in(FIRST_GROUP, join.explain(), LEADER_WAIT_MAX).await)
+        failure_of(self.router.call_in(FIRST_GROUP, join.explain(), LEADER_WAIT_MAX).await)
     }
 }
 

@@ -6,19 +6,30 @@
 //! `connection.rs` passes each pipeline to `produce`, which checks and parses the batches, and divides them by group.
 //! `append` then validates each batch against its topic's settings, and logs it.
 
+mod admission;
+mod branches;
+
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use triune_member::DisconnectSignal;
+use triune_listener::requests::Recorder;
 use triune_member::api::RequestError;
 use triune_member::placement::is_data_group;
+use triune_member::{DisconnectSignal, MemberClient};
 use triune_transport::GroupId;
 
+use self::admission::TopicSettings;
+use super::catalog::find_topics;
+use super::cluster::Cluster;
 use super::errors::{Kind, Rejection, Results, all_rejected, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
+use super::metrics::KafkaMetrics;
 use super::permissions::{AclOperation, Permissions};
 use super::pipeline_order::PipelineOrder;
-use super::topic_ids::unnamed;
-use super::{KafkaApi, LEADER_WAIT_MAX, recording};
+use super::routing::Router;
+use super::topic_ids::{name_topics, unnamed};
+use super::{LEADER_WAIT_MAX, Shared, recording};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::transaction::Sender;
@@ -28,16 +39,40 @@ use crate::wire::{
 };
 use crate::{Append, Appended, Batch, BatchError, Compression, QueueError, check_topic_name};
 
+/// Checks the batches of producers, and logs them in their groups.
+#[derive(Debug)]
+pub(super) struct ProduceHandler {
+    member_client: Arc<MemberClient>,
+    cluster: Arc<Cluster>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+    recorder: Recorder,
+    topic_settings: Arc<TopicSettings>,
+}
+
 /// Where the batches of an entry come from.
 #[derive(Clone, Copy)]
-pub(super) enum BatchSource<'a> {
+enum BatchSource<'a> {
     /// A pipeline without transactions. Earlier pipelines of its connection may still be in flight.
     Chained(&'a PipelineOrder),
     /// A pipeline whose earlier pipelines have ended, with its transaction if it has one.
     Alone(Option<&'a Sender>),
 }
 
-impl KafkaApi {
+impl ProduceHandler {
+    pub(super) fn new(shared: &Shared, recorder: Recorder) -> Self {
+        let topic_settings = Arc::new(TopicSettings::default());
+        shared.member_client.observe(topic_settings.clone());
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            cluster: Arc::clone(&shared.cluster),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+            recorder,
+            topic_settings,
+        }
+    }
+
     /// Appends the batches of all requests in order, and writes a response for each request that wants one.
     pub(super) async fn produce(
         &self,
@@ -50,7 +85,7 @@ impl KafkaApi {
         let by_id = unnamed(
             pipeline.iter_mut().flat_map(|(_, request)| &mut request.topic_data).map(|it| (it.topic_id, &mut it.name)),
         );
-        let ids = self.name_topics(by_id).await;
+        let ids = name_topics(&self.router, by_id).await;
         for topic in pipeline.iter().flat_map(|(_, request)| &request.topic_data) {
             let bytes = topic.partition_data.iter().map(|partition| partition.records.len()).sum();
             recording::record_topic(&self.recorder, &topic.name, bytes);
@@ -117,7 +152,7 @@ impl KafkaApi {
         let code = if let Err(code) = permissions.producer_id() {
             code
         } else {
-            match self.write(requests::init_producer()).await {
+            match self.router.write(requests::init_producer()).await {
                 Ok(producer_id) => {
                     return InitProducerIdResponse { producer_id, ..Default::default() };
                 }
@@ -174,8 +209,11 @@ impl KafkaApi {
         let sender = sender.as_ref();
         let wants_all = pipeline.first().is_some_and(|(_, request)| request.acks == -1);
         let append = |group: GroupId, mut appends: Vec<Append>| async move {
-            let checks: Results<()> =
-                if wants_all { self.check_replicas(group, &appends).await } else { vec![Ok(()); appends.len()] };
+            let checks: Results<()> = if wants_all {
+                self.topic_settings.check_replicas(&self.router, &self.cluster, group, &appends).await
+            } else {
+                vec![Ok(()); appends.len()]
+            };
             let mut verdicts = checks.iter();
             appends.retain(|_| matches!(verdicts.next(), Some(Ok(()))));
 
@@ -189,18 +227,13 @@ impl KafkaApi {
             };
             merge(checks, results).collect::<Results<Appended>>()
         };
-        merge(checks, self.scatter(appends, |it| (&it.topic, it.partition), append).await).collect()
+        merge(checks, self.router.scatter(appends, |it| (&it.topic, it.partition), append).await).collect()
     }
 
     /// Logs the batches in as few entries as their size allows. After a rejection, later entries are not tried.
-    pub(super) async fn append(
-        &self,
-        group: GroupId,
-        author: BatchSource<'_>,
-        appends: Vec<Append>,
-    ) -> Results<Appended> {
+    async fn append(&self, group: GroupId, author: BatchSource<'_>, appends: Vec<Append>) -> Results<Appended> {
         let total = appends.len();
-        let mut admitter = self.admitter(&appends).await;
+        let mut admitter = self.topic_settings.admitter(&self.router, &self.member_client, &appends).await;
         let mut results = Vec::with_capacity(total);
         let mut appends = appends.into_iter();
         // The batch that did not fit into the previous entry. It is already admitted.
@@ -223,10 +256,12 @@ impl KafkaApi {
 
             let count = entry.len();
             let result = match author {
-                BatchSource::Chained(order) => self.produce_in_order(order, group, entry, overflow.is_none()).await,
-                BatchSource::Alone(None) => self.call_in(group, requests::produce(entry), LEADER_WAIT_MAX).await,
+                BatchSource::Chained(order) => {
+                    order.produce(&self.member_client, &self.cluster, group, entry, overflow.is_none()).await
+                }
+                BatchSource::Alone(None) => self.router.call_in(group, requests::produce(entry), LEADER_WAIT_MAX).await,
                 BatchSource::Alone(Some(sender)) => {
-                    self.call_in(group, requests::produce_as(sender.clone(), entry), LEADER_WAIT_MAX).await
+                    self.router.call_in(group, requests::produce_as(sender.clone(), entry), LEADER_WAIT_MAX).await
                 }
             };
             match result {
@@ -248,7 +283,7 @@ impl KafkaApi {
         lacks_keys: bool,
         count_max: usize,
     ) -> Vec<BatchIndexAndErrorMessage> {
-        let Some(Ok(topic)) = self.find_topics(&Permissions::All, &[topic.into()]).await.pop() else {
+        let Some(Ok(topic)) = find_topics(&self.router, &Permissions::All, &[topic.into()]).await.pop() else {
             return Vec::new();
         };
 

@@ -12,11 +12,13 @@ use tokio::time::timeout;
 use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
-use super::super::errors::{Kind, Rejection, Results, all_rejected};
-use super::super::permissions::{AclOperation, Permissions};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use super::{ShareHandler, share_settings, write_share};
+use crate::api::errors::{Kind, Rejection, Results, all_rejected};
+use crate::api::permissions::{AclOperation, Permissions};
 use crate::api::session::ConnectionId;
-use crate::api::{KafkaApi, LEADER_WAIT_MAX, embedded};
+use crate::api::topic_ids::topics_by_id;
+use crate::api::{LEADER_WAIT_MAX, embedded};
 use crate::share::{
     Ack, Acknowledge, AcknowledgeType, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply,
 };
@@ -53,7 +55,7 @@ impl Topics {
     }
 }
 
-impl KafkaApi {
+impl ShareHandler {
     pub(in crate::api) async fn share_acknowledge(
         &self,
         permissions: &Permissions,
@@ -68,10 +70,10 @@ impl KafkaApi {
 
     /// Closes the share sessions of a connection that has closed. A lock that is not released in time expires.
     pub(in crate::api) async fn close_share_sessions(&self, connection: ConnectionId) {
-        let names = self.share_sessions.of_connection(connection);
+        let names = self.sessions.of_connection(connection);
         let mut consumers = Vec::new();
         for name in names {
-            if let Some(consumer) = self.share_sessions.close(name) {
+            if let Some(consumer) = self.sessions.close(name) {
                 consumers.push(consumer);
             }
         }
@@ -88,7 +90,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn close_share_session(&self, name: Name) {
-        if let Some(consumer) = self.share_sessions.close(name) {
+        if let Some(consumer) = self.sessions.close(name) {
             self.release_locks(&consumer).await;
         }
     }
@@ -98,7 +100,8 @@ impl KafkaApi {
         let mut ids: Vec<_> = ids.collect();
         ids.sort_unstable();
         ids.dedup();
-        let found = self.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
+        let found =
+            topics_by_id(&self.router, &ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
         Topics(ids.into_iter().zip(found).collect())
     }
 
@@ -151,18 +154,19 @@ impl KafkaApi {
         if epoch == OPEN {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
-        let consumer = self.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
+        let consumer = self.sessions.advance(name, Change { epoch, ..Change::default() })?;
 
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
         results.extend(self.acknowledge(&consumer, |it| known.group_of(permissions, it), request.topics).await);
-        let (settings, _) = self.share_settings(&consumer.name.0, Consistency::Local).await.unwrap_or_default();
+        let (settings, _) =
+            share_settings(&self.router, &consumer.name.0, Consistency::Local).await.unwrap_or_default();
         if epoch == CLOSE {
             self.close_share_session(consumer.name).await;
         }
 
         let results = results.into_iter().map(|((topic_id, partition_index), result)| {
-            let (error_code, error_message) = self.outcome(result);
+            let (error_code, error_message) = self.metrics.outcome(result);
             (topic_id, ShareAcknowledgedPartition { partition_index, error_code, error_message, ..Default::default() })
         });
         let responses = by_topic(results).map(|(topic_id, partitions)| ShareAcknowledgedTopic { topic_id, partitions });
@@ -196,7 +200,7 @@ impl KafkaApi {
     ) -> Results<()> {
         // With old settings, a failed record could miss a dead-letter topic that was just configured.
         let may_fail = acknowledgements.iter().any(PartitionAcks::may_fail);
-        let rules = match self.share_settings(&consumer.name.0, Consistency::linearizable_if(may_fail)).await {
+        let rules = match share_settings(&self.router, &consumer.name.0, Consistency::linearizable_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
             // No record can fail here, so the dead-letter topic is omitted. An operation that names one may send to
             // other groups, and would have to wait while too many such messages are undelivered.
@@ -250,7 +254,7 @@ impl KafkaApi {
 
     async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Remainder) -> Result<Copies, Rejection> {
         let call = requests::share_copies(partition, rest.offsets.clone()).local();
-        match self.call_in(group, call, LEADER_WAIT_MAX).await {
+        match self.router.call_in(group, call, LEADER_WAIT_MAX).await {
             Ok(plan) => Ok(finish(plan).await.remove(0)?),
             Err(error) => Err(Rejection::rejected(&error, Kind::Read)),
         }
@@ -271,13 +275,13 @@ impl KafkaApi {
 
         // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
         let fallback = (!ack_op.rules.copies_records).then(|| ack_op.clone());
-        let mut outcome = self.write_share(group, Op::Acknowledge(ack_op)).await;
+        let mut outcome = write_share(&self.router, group, Op::Acknowledge(ack_op)).await;
         if let (Err(RequestError::NoSpace | RequestError::NoMemory), Some(mut ack_op)) = (&outcome, fallback) {
             // A full disk rejects an operation that can append dead letters. So ask for copies without supplying any:
             // the failed records are then left as the remainder, nothing is appended, and all other records are
             // acknowledged.
             ack_op.rules.copies_records = true;
-            outcome = self.write_share(group, Op::Acknowledge(ack_op)).await;
+            outcome = write_share(&self.router, group, Op::Acknowledge(ack_op)).await;
             if let Ok(ShareReply::Acknowledged(rests)) = &mut outcome {
                 for rest in rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty())) {
                     *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR);

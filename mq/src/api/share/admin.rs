@@ -5,26 +5,47 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use triune_member::MemberClient;
+use triune_member::api::FIRST_GROUP;
 
-use super::super::errors::{Rejection, Results};
-use super::super::permissions::{AclOperation, Permissions};
-use super::super::topics::distinct;
-use super::super::{KafkaApi, LEADER_WAIT_MAX};
-use super::{code_in, coordinator_code};
+use super::{code_in, coordinator_code, write_share};
 use crate::TopicDescription;
+use crate::api::catalog::{distinct, find_topics};
+use crate::api::errors::{Rejection, Results};
+use crate::api::metrics::KafkaMetrics;
+use crate::api::permissions::{AclOperation, Permissions};
+use crate::api::routing::Router;
+use crate::api::{LEADER_WAIT_MAX, Shared};
 use crate::share::{Heartbeat, Op, Partition, Reset, ShareReply};
 use crate::store::requests;
 use crate::wire::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
     ConsumerGroupHeartbeatResponse, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, DescribedShareGroup, ErrorCode, ListedGroup,
-    RequestHeader, ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest,
-    ShareOffsetsGroup, ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, DescribedShareGroup, ErrorCode, RequestHeader,
+    ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareOffsetsGroup,
+    ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
 };
 
-impl KafkaApi {
+/// Serves the requests of share groups that need no share session.
+#[derive(Debug)]
+pub(in crate::api) struct ShareAdminHandler {
+    member_client: Arc<MemberClient>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+}
+
+impl ShareAdminHandler {
+    pub(in crate::api) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+        }
+    }
+
     pub(in crate::api) async fn share_heartbeat(
         &self,
         permissions: &Permissions,
@@ -70,17 +91,12 @@ impl KafkaApi {
                 }
                 Ok(group) => group,
                 Err(code) => {
-                    let (error_code, error_message) = self.outcome(Err::<(), _>(code.into()));
+                    let (error_code, error_message) = self.metrics.outcome(Err::<(), _>(code.into()));
                     DescribedShareGroup { group_id, error_code, error_message, ..Default::default() }
                 }
             });
         }
         ShareGroupDescribeResponse { throttle_time_ms: 0, groups }
-    }
-
-    pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
-        let now_ms = self.member_client.clock.now().log_ms;
-        self.read(requests::list_share_groups(now_ms)).await.map_err(coordinator_code)
     }
 
     pub(in crate::api) async fn describe_share_offsets(
@@ -96,7 +112,7 @@ impl KafkaApi {
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
                 _ => self.offsets_of_share(permissions, &wanted).await,
             };
-            let (error_code, error_message) = self.outcome(found.as_ref().map_err(|code| (*code).into()));
+            let (error_code, error_message) = self.metrics.outcome(found.as_ref().map_err(|code| (*code).into()));
             let group_id = wanted.group_id;
             let topics = found.unwrap_or_default();
             groups.push(ShareOffsetsGroup { group_id, topics, error_code, error_message });
@@ -110,7 +126,7 @@ impl KafkaApi {
         request: AlterShareGroupOffsetsRequest,
     ) -> AlterShareGroupOffsetsResponse {
         let altered = self.try_alter_share_offsets(permissions, request).await;
-        let (error_code, error_message) = self.outcome(altered.as_ref().map_err(|code| (*code).into()));
+        let (error_code, error_message) = self.metrics.outcome(altered.as_ref().map_err(|code| (*code).into()));
         let responses = altered.unwrap_or_default();
         AlterShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses }
     }
@@ -132,17 +148,17 @@ impl KafkaApi {
 
         let results = names.into_iter().zip(topics).filter(|_| code == ErrorCode::NONE).map(|(topic_name, topic)| {
             let topic_id = topic.as_ref().map_or(0, id_of);
-            let (error_code, error_message) = self.outcome(topic);
+            let (error_code, error_message) = self.metrics.outcome(topic);
             DeletedShareTopic { topic_name, topic_id, error_code, error_message }
         });
-        let (error_code, error_message) = self.outcome(code.into_result().map_err(Rejection::from));
+        let (error_code, error_message) = self.metrics.outcome(code.into_result().map_err(Rejection::from));
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
     async fn describe_share(&self, permissions: &Permissions, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         permissions.consumer_group(AclOperation::Describe, id)?;
         let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms);
-        let group = self.read(call).await.map_err(coordinator_code)??;
+        let group = self.router.read(call).await.map_err(coordinator_code)??;
         let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
         names.try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
         Ok(group)
@@ -150,11 +166,11 @@ impl KafkaApi {
 
     /// Returns all start offsets of a share group, by the names of their topics.
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
-        let first = self.read(requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
+        let first = self.router.read(requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
         // This member may lack a replica of a data group, so it queries their leaders.
         let table = self.member_client.topology().borrow().placement.clone();
         let call = requests::share_offsets_from_leader(id.into());
-        let calls = table.data_rows().map(|(group, _)| self.call_in(group, call.clone(), LEADER_WAIT_MAX));
+        let calls = table.data_rows().map(|(group, _)| self.router.call_in(group, call.clone(), LEADER_WAIT_MAX));
         let of_data_groups = try_join_all(Vec::from_iter(calls)).await.map_err(coordinator_code)?;
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
         for topics in [first].into_iter().chain(of_data_groups) {
@@ -225,7 +241,7 @@ impl KafkaApi {
                 let is_stored =
                     find(stored.get(&topic.topic_name), it.partition_index).ok_or(ErrorCode::POLICY_VIOLATION);
                 let result = check(found, it.partition_index, it.start_offset).and(is_stored);
-                let (error_code, error_message) = self.outcome(result.map_err(Rejection::from));
+                let (error_code, error_message) = self.metrics.outcome(result.map_err(Rejection::from));
                 AlteredSharePartition { partition_index: it.partition_index, error_code, error_message }
             });
             let topic_id = found.as_ref().map_or(0, id_of);
@@ -235,10 +251,16 @@ impl KafkaApi {
     }
 
     async fn readable_topics(&self, permissions: &Permissions, names: &[String]) -> Results<TopicDescription> {
-        let found = self.find_topics(permissions, names).await.into_iter().zip(names);
+        let found = find_topics(&self.router, permissions, names).await.into_iter().zip(names);
         found
             .map(|(topic, name)| permissions.topic(AclOperation::Read, name).map_err(Rejection::from).and(topic))
             .collect()
+    }
+
+    /// Logs an operation in group 0, which coordinates the share group.
+    async fn coordinate(&self, op: Op) -> ShareReply {
+        let outcome = write_share(&self.router, FIRST_GROUP, op).await;
+        outcome.unwrap_or_else(|error| ShareReply::Code(coordinator_code(error)))
     }
 }
 

@@ -17,15 +17,15 @@ use tokio::time::{Instant, sleep};
 use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
-use super::super::errors::{Kind, Rejection, code_of};
-use super::super::fetch::IsolationLevel;
-use super::super::permissions::Permissions;
-use super::super::produce::DECODERS;
-use super::super::session::Session;
-use super::super::{KafkaApi, LEADER_WAIT_MAX, embedded};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
-use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use super::{ShareHandler, code_in, share_settings, write_share};
+use crate::api::errors::{Kind, Rejection, code_of};
+use crate::api::list_offsets::{IsolationLevel, find_offsets};
+use crate::api::permissions::Permissions;
+use crate::api::produce::DECODERS;
+use crate::api::session::Session;
+use crate::api::{LEADER_WAIT_MAX, embedded};
 use crate::share::{Acquire, Availability, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
 use crate::store::requests;
 use crate::tasks::reads::{blocking, finish};
@@ -64,7 +64,7 @@ struct Search<'a, 'k> {
     found: &'a mut Found<'k>,
 }
 
-impl KafkaApi {
+impl ShareHandler {
     /// Serves a ShareFetch. The caller keeps `reservation` until the response is written.
     pub(in crate::api) async fn share_fetch<'k>(
         &'k self,
@@ -103,13 +103,14 @@ impl KafkaApi {
         let acks = std::mem::take(&mut request.topics);
         for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(permissions, it), acks).await {
             let slot = found.at(partition);
-            let (error_code, error_message) = self.outcome(result);
+            let (error_code, error_message) = self.metrics.outcome(result);
             slot.acknowledge_error_code = error_code;
             slot.acknowledge_error_message = error_message;
         }
 
         // A new consumer must see the settings that were made before it started.
-        let settings = self.share_settings(&consumer.name.0, Consistency::linearizable_if(epoch == OPEN)).await;
+        let settings =
+            share_settings(&self.router, &consumer.name.0, Consistency::linearizable_if(epoch == OPEN)).await;
         let is_unavailable = settings.is_err();
         let rules = settings.unwrap_or_default().0.rules();
         let acquisition_lock_timeout_ms = rules.lock_ms;
@@ -173,12 +174,12 @@ impl KafkaApi {
             if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
-            self.share_sessions.open(&name, session.connection)?;
+            self.sessions.open(&name, session.connection)?;
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
         let added = partitions_of(&request.topics);
-        self.share_sessions.advance(name, Change { epoch, is_fetch: true, added, unusable, forgotten })
+        self.sessions.advance(name, Change { epoch, is_fetch: true, added, unusable, forgotten })
     }
 
     /// Tries each group until one has records, a partition fails, or `deadline` passes.
@@ -213,8 +214,8 @@ impl KafkaApi {
             }
             // Check again after an append, after an acknowledgement at this member, or after the pause.
             let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
-            let appends =
-                appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
+            let appends = appends
+                .map(|(group, it)| self.router.plan_fetch(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
             select_all(appends.chain([sleep(wait).boxed(), acknowledged.boxed()])).await;
         }
     }
@@ -262,7 +263,7 @@ impl KafkaApi {
     async fn availability(&self, group: GroupId, poll: &Poll) -> Result<Availability, ErrorCode> {
         let query =
             requests::share_availability(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
-        self.call_in(group, query.local(), LEADER_WAIT_MAX).await.map_err(unavailable)
+        self.router.call_in(group, query.local(), LEADER_WAIT_MAX).await.map_err(unavailable)
     }
 
     /// Sets the start offsets of partitions that the share group has not consumed before.
@@ -277,7 +278,7 @@ impl KafkaApi {
         }
         let group_id = search.consumer.name.0.clone();
         let (settings, exists) =
-            self.share_settings(&group_id, Consistency::Linearizable).await.map_err(unavailable)?;
+            share_settings(&self.router, &group_id, Consistency::Linearizable).await.map_err(unavailable)?;
         // Offsets of a share group that does not exist could never be deleted. The consumer's next heartbeat creates
         // it.
         if !exists {
@@ -288,12 +289,14 @@ impl KafkaApi {
         let target = settings.first_record(self.member_client.clock.now().wall_time_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
         let found =
-            self.find_offsets(group, partitions.iter().map(query).collect(), IsolationLevel::ReadUncommitted).await;
+            find_offsets(&self.router, group, partitions.iter().map(query).collect(), IsolationLevel::ReadUncommitted)
+                .await;
         for (partition, found) in partitions.iter().zip(found) {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);
         }
-        let reply = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
+        let reply =
+            write_share(&self.router, group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
         // The queue returns POLICY_VIOLATION at its limit on offsets. Consumers treat that code as fatal, but retry
         // after this one.
         code_in(&reply).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
@@ -320,17 +323,20 @@ impl KafkaApi {
         }
 
         // Once the records are locked they must be sent, so their memory is reserved first.
-        if !self.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.reservation) {
+        if !self
+            .response_budget
+            .reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.reservation)
+        {
             sleep(ERROR_DELAY).await;
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
         // The session records the partitions first, so that closing it releases the locks even if the acquisition's
         // outcome is unknown.
-        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.acquisition.partition));
+        self.sessions.will_lock(name, offers.iter().map(|offer| offer.acquisition.partition));
         let acquisitions = offers.iter().map(|offer| offer.acquisition.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), acquisitions };
-        let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {
+        let acquired = match write_share(&self.router, group, Op::Acquire(acquire)).await.map_err(unavailable)? {
             ShareReply::Acquired(acquired) => acquired,
             other => return Err(code_in(&other)),
         };

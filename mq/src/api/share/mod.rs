@@ -7,46 +7,79 @@ mod acknowledge;
 mod admin;
 mod fetch;
 mod sessions;
-mod settings;
 
+use std::sync::Arc;
+
+use triune_member::MemberClient;
 use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
-pub(super) use self::sessions::Sessions;
+pub(super) use self::admin::ShareAdminHandler;
+use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
-use super::{KafkaApi, LEADER_WAIT_MAX, embedded, unexpected};
+use super::metrics::KafkaMetrics;
+use super::response_budget::ResponseBudget;
+use super::routing::Router;
+use super::{LEADER_WAIT_MAX, Shared, embedded, unexpected};
 use crate::share::{self, GroupSettings};
-use crate::store::requests;
+use crate::store::{limits, requests};
 use crate::wire::ErrorCode;
 
-impl KafkaApi {
-    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, RequestError> {
-        self.call_in(group, requests::change_share_group(op), LEADER_WAIT_MAX).await
-    }
+/// Serves ShareFetch (`fetch.rs`) and ShareAcknowledge (`acknowledge.rs`), and keeps their sessions.
+#[derive(Debug)]
+pub(super) struct ShareHandler {
+    member_client: Arc<MemberClient>,
+    router: Arc<Router>,
+    metrics: Arc<KafkaMetrics>,
+    response_budget: Arc<ResponseBudget>,
+    sessions: Sessions,
+}
 
-    /// Logs an operation in group 0, which coordinates the share group.
-    async fn coordinate(&self, op: share::Op) -> share::ShareReply {
-        let outcome = self.write_share(FIRST_GROUP, op).await;
-        outcome.unwrap_or_else(|error| share::ShareReply::Code(coordinator_code(error)))
-    }
-
-    /// Returns the settings of a share group, and whether it exists.
-    async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), RequestError> {
-        let call = requests::share_settings(id.into()).with_consistency(consistency);
-        let (mut settings, exists) = self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await?;
-        if embedded::is_caller() {
-            settings.use_worker_defaults();
+impl ShareHandler {
+    pub(super) fn new(shared: &Shared) -> Self {
+        Self {
+            member_client: Arc::clone(&shared.member_client),
+            router: Arc::clone(&shared.router),
+            metrics: Arc::clone(&shared.metrics),
+            response_budget: Arc::clone(&shared.response_budget),
+            sessions: Sessions::new(shared.member_client.gauges().max(limits::SHARE_SESSION_BYTES)),
         }
-        Ok((settings, exists))
     }
+
+    /// Returns the memory that the sessions use.
+    pub(super) fn session_bytes(&self) -> usize {
+        self.sessions.bytes()
+    }
+}
+
+pub(super) async fn write_share(
+    router: &Router,
+    group: GroupId,
+    op: share::Op,
+) -> Result<share::ShareReply, RequestError> {
+    router.call_in(group, requests::change_share_group(op), LEADER_WAIT_MAX).await
+}
+
+/// Returns the settings of a share group, and whether it exists.
+pub(super) async fn share_settings(
+    router: &Router,
+    id: &str,
+    consistency: Consistency,
+) -> Result<(GroupSettings, bool), RequestError> {
+    let call = requests::share_settings(id.into()).with_consistency(consistency);
+    let (mut settings, exists) = router.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await?;
+    if embedded::is_caller() {
+        settings.use_worker_defaults();
+    }
+    Ok((settings, exists))
 }
 
 /// Returns the code with which a coordinator reports `error`.
-fn coordinator_code(error: RequestError) -> ErrorCode {
+pub(super) fn coordinator_code(error: RequestError) -> ErrorCode {
     code_of(&error, Kind::ConsumerGroup)
 }
 
-fn code_in(reply: &share::ShareReply) -> ErrorCode {
+pub(super) fn code_in(reply: &share::ShareReply) -> ErrorCode {
     match reply {
         share::ShareReply::Code(code) => *code,
         other => unexpected(other),

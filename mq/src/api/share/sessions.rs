@@ -22,7 +22,7 @@ use crate::{UsageByFamily, family};
 
 /// All share sessions of this member.
 #[derive(Debug)]
-pub(in crate::api) struct Sessions(Mutex<Table>);
+pub(super) struct Sessions(Mutex<Table>);
 
 /// The id of a share group, and the id of its member.
 pub(super) type Name = (String, String);
@@ -91,11 +91,11 @@ struct Session {
 }
 
 impl Sessions {
-    pub(in crate::api) fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(bytes_max: usize) -> Self {
         Self(Mutex::new(Table { size_max: bytes_max / PARTITION_BYTES, ..Table::default() }))
     }
 
-    pub(in crate::api) fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.0.lock().sizes.total() * PARTITION_BYTES
     }
 

@@ -15,7 +15,7 @@ use prost::bytes::Bytes;
 use triune_member::host::LocalCluster;
 use triune_member::storage::{Index, OrderedStore, StoreBatch, Table};
 use triune_member::store::{
-    Body, Branch, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload, Properties, Setup,
     StateError, Step, Ticket, Weight,
 };
 
@@ -54,7 +54,7 @@ impl Engine for Counter {
     type Settings = ();
     type Stored = u64;
 
-    const TABLES: &'static [Table] = &[TABLE];
+    const PROPERTIES: Properties = Properties::new(&[TABLE]);
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<u64, StateError> {
         u64::decode(rows.get(TABLE, b"sum")?.unwrap_or_default()).map_err(StateError::invalid)
@@ -87,12 +87,6 @@ impl Engine for Counter {
     fn digest(&self) -> u64 {
         self.0
     }
-}
-
-// The counter keeps nothing at the leader alone.
-impl LeaderState for Counter {
-    type Request = ();
-    type Response = u64;
 }
 
 #[tokio::main]

@@ -21,7 +21,7 @@ impl Stores {
     /// Adds a store of the application, unless its ID is taken.
     pub(crate) fn with<S: PlainStore>(mut self) -> Result<Self, Error> {
         let taken = self.all.all_tables();
-        if Plain::<S>::TABLES.iter().any(|table| taken.contains(table)) {
+        if Plain::<S>::PROPERTIES.tables.iter().any(|table| taken.contains(table)) {
             let name = type_name::<S>();
             let message = format!("the ID {} of the store {name} is taken; choose another PlainStore::ID", S::ID);
             return Err(Error::new(ErrorKind::Invalid, message));

@@ -26,8 +26,9 @@ use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, Status};
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    self as member, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Jump, Notice, Origin,
-    Outcome, Rewound, Rng, Setup, StateError, Step, Ticket,
+    self as member, Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
+    FlushPriority, Jump, LocalWork, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties,
+    Resources, Resumable, Revisioned, Rewound, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
@@ -111,10 +112,23 @@ impl Engine for KvStore {
     type Settings = Limits;
     type Stored = Stored;
 
-    const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.meta];
-    const IN_EVERY_GROUP: bool = false;
-    // One HTTP/2 connection can make any number of concurrent calls, so they get only a part of the member's capacity.
-    const IS_MULTIPLEXED: bool = true;
+    const PROPERTIES: Properties = Properties {
+        in_every_group: false,
+        // One HTTP/2 connection can make any number of concurrent calls, so they get only a part of the member's capacity.
+        is_multiplexed: true,
+        ..Properties::new(&[TABLES.revisions, TABLES.leases, TABLES.meta])
+    };
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
+        .with_admission()
+        .with_permissions()
+        .with_preconditions()
+        .with_resumable()
+        .with_local_work()
+        .with_persistence()
+        .with_resources()
+        .with_diagnostics()
+        .with_revisioned()
+        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let store =
@@ -158,14 +172,32 @@ impl Engine for KvStore {
         self.reads.on_installed();
     }
 
-    fn unload(&mut self) {
-        self.store.unload();
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<KvReply> {
+        let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
+        self.watches.on_write(cx.now);
+        let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
+        self.write_slice(SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
     }
 
-    fn set_limits(&mut self, limits: &LimitValues) {
-        self.work_max = limits.len(limits::WORK);
+    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
+        self.reads.read(&self.store, ticket, query)
     }
 
+    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
+        // The log also has entries of other stores. The rows must record the index of the whole group, or `load` fails.
+        self.store.skip(upto);
+        if let Some(mut flush) = self.store.take_flush() {
+            batch.ops.append(&mut flush.batch.ops);
+            self.flush_in_flight = Some(flush.token);
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.store.digest()
+    }
+}
+
+impl Admission for KvStore {
     fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), RequestError> {
         op.admit(limits, rng)
     }
@@ -177,7 +209,9 @@ impl Engine for KvStore {
     fn is_continuation(query: &Query) -> bool {
         matches!(query, Query::RangeRest(_))
     }
+}
 
+impl Permissions for KvStore {
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         permissions::Checker { account, store: &self.store }.may_apply(op)
     }
@@ -185,7 +219,9 @@ impl Engine for KvStore {
     fn may_read(&self, account: &Account, query: &Query) -> bool {
         permissions::Checker { account, store: &self.store }.may_read(query).is_ok()
     }
+}
 
+impl Preconditions for KvStore {
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {
         self.check_work(&op)?;
         let index = origin.index;
@@ -225,25 +261,18 @@ impl Engine for KvStore {
         let txn = op.as_txn()?;
         Ok(self.store.check_branch(if branch.is_success() { &txn.success } else { &txn.failure })?)
     }
+}
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<KvReply> {
-        let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
-        self.watches.on_write(cx.now);
-        let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
-        self.write_slice(SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
-    }
-
+impl Resumable for KvStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
         let (write, receiver) = self.paused.take().expect("only a paused write is resumed");
         self.write_slice(write, receiver)
     }
+}
 
-    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
-        self.reads.read(&self.store, ticket, query)
-    }
-
+impl LocalWork for KvStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.physical_compactions.retain(|ticket| !tickets.contains(ticket));
         self.reads.cancel(tickets);
@@ -281,14 +310,11 @@ impl Engine for KvStore {
         // The time zero has passed, so it requests another turn immediately.
         if has_work { Some(Nanos::ZERO) } else { self.watches.next_turn() }
     }
+}
 
-    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
-        // The log also has entries of other stores. The rows must record the index of the whole group, or `load` fails.
-        self.store.skip(upto);
-        if let Some(mut flush) = self.store.take_flush() {
-            batch.ops.append(&mut flush.batch.ops);
-            self.flush_in_flight = Some(flush.token);
-        }
+impl Persistence for KvStore {
+    fn unload(&mut self) {
+        self.store.unload();
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
@@ -309,10 +335,22 @@ impl Engine for KvStore {
         }
     }
 
-    fn digest(&self) -> u64 {
-        self.store.digest()
+    fn is_removing_rows(&self) -> bool {
+        !self.store.compaction_done()
+    }
+}
+
+impl Resources for KvStore {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.work_max = limits.len(limits::WORK);
     }
 
+    fn quota_bytes(&self) -> u64 {
+        self.store.approx_bytes()
+    }
+}
+
+impl Diagnostics for KvStore {
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.store.approx_bytes();
         status.usage.record(limits::WORK.name, self.peak_work.get() as u64, self.work_max as u64);
@@ -322,21 +360,15 @@ impl Engine for KvStore {
             leases: self.store.leases().len() as u64,
         };
     }
+}
 
+impl Revisioned for KvStore {
     fn revision(&self) -> i64 {
         self.store.revision()
     }
 
     fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
         Ok(mvcc::MetaRow::read(rows, TABLES).map_err(StateError::invalid)?.revision)
-    }
-
-    fn quota_bytes(&self) -> u64 {
-        self.store.approx_bytes()
-    }
-
-    fn is_removing_rows(&self) -> bool {
-        !self.store.compaction_done()
     }
 }
 

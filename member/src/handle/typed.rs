@@ -11,7 +11,7 @@ use triune_transport::GroupId;
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
 use crate::handle::error::{Error, ErrorKind};
-use crate::store::{LeaderState, Plain, PlainReply, PlainStore, PlainWrite};
+use crate::store::{Engine, LeaderState, Plain, PlainReply, PlainStore, PlainWrite};
 use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
@@ -34,7 +34,7 @@ pub struct Handle<E> {
     store: PhantomData<fn() -> E>,
 }
 
-impl<E: LeaderState> Handle<E> {
+impl<E: Engine> Handle<E> {
     /// Addresses group 0.
     pub const fn new(member_client: Arc<MemberClient>) -> Self {
         Self { member_client, group: FIRST_GROUP, principal: None, store: PhantomData }
@@ -46,9 +46,8 @@ impl<E: LeaderState> Handle<E> {
         Self { group, ..self.clone() }
     }
 
-    /// Makes the member check the permissions of `principal` for each write and read. See [`Engine::may_apply`].
-    ///
-    /// [`Engine::may_apply`]: crate::store::Engine::may_apply
+    /// Makes the member check the permissions of `principal` for each write and read. See
+    /// [`Permissions`](crate::store::Permissions).
     #[must_use]
     pub fn by(&self, principal: Principal) -> Self {
         Self { principal: Some(principal), ..self.clone() }
@@ -70,7 +69,10 @@ impl<E: LeaderState> Handle<E> {
     }
 
     /// Sends a request to the group's leader. See [`LeaderState::request`].
-    pub async fn leader_request(&self, request: E::Request) -> Result<E::Reply, RequestError> {
+    pub async fn leader_request(&self, request: E::Request) -> Result<E::Reply, RequestError>
+    where
+        E: LeaderState,
+    {
         let call = Call::leader_request::<E>(&request);
         self.call(call).await
     }

@@ -25,7 +25,7 @@ use crate::machine::MemberLimits;
 use crate::recovery::backup::Backups;
 use crate::recovery::{ArchiveSettings, restore};
 use crate::store::list::StoreList;
-use crate::store::{LeaderState, Plain, PlainStore};
+use crate::store::{Engine, Plain, PlainStore};
 use crate::system::ClientAddrs;
 
 /// A member that is about to start. Add its stores and ports, then call [`Host::start`] or [`Host::run`].
@@ -145,7 +145,7 @@ impl Host {
     /// Adds the store `E`, and returns its handle. All members of a cluster must add the same stores.
     ///
     /// If one of its tables or operation numbers is taken, the start fails with [`End::Rejected`].
-    pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
+    pub fn add_store<E: Engine>(&mut self, settings: E::Settings) -> Handle<E> {
         match self.stores.try_with::<E>(settings) {
             Ok(stores) => self.stores = stores,
             Err(clash) => self.store_clash = Some(clash),

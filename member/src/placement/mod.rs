@@ -2,7 +2,7 @@
 //!
 //! Group 0 is on every member. Up to five of them vote, as `voters.rs` chooses, and the others are learners. Every other
 //! group is a *data group*. It has three voters and no learners, and the stores that are
-//! [in every group](crate::store::Engine::IN_EVERY_GROUP).
+//! [in every group](crate::store::Properties::in_every_group).
 //!
 //! Each data group has a [`Row`], whose target lists the disks that should vote. The planner at group 0's leader chooses
 //! it. A move changes the voters:

@@ -9,8 +9,8 @@ use triune_storage::{Fate, MemDisk, MemStore, OpenMode, StoreBatch, StoreView, T
 
 use super::*;
 use crate::store::{
-    Body, Branch, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
-    Step, Ticket, Weight,
+    Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload,
+    Persistence, Properties, Setup, Step, Ticket, Weight,
 };
 
 /// A store that does nothing but give its groups the queue's kind of state file.
@@ -40,17 +40,8 @@ impl Engine for Chunks {
     type Settings = ();
     type Stored = ();
 
-    const TABLES: &'static [Table] = &[RECORDS, TOPICS];
-    const FILE_TABLES: &'static [Table] = &[SEGMENTS];
-
-    fn open_file(
-        group: GroupId,
-        rows: &Arc<dyn OrderedStore>,
-        disk: &Arc<dyn Disk>,
-    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
-        let dir = if group == FIRST_GROUP { "mq".into() } else { format!("mq/{}", group.0) };
-        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
-    }
+    const PROPERTIES: Properties = Properties { file_tables: &[SEGMENTS], ..Properties::new(&[RECORDS, TOPICS]) };
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE.with_persistence();
 
     fn load(_: &Arc<dyn OrderedStore>) -> Result<(), StateError> {
         Ok(())
@@ -77,9 +68,15 @@ impl Engine for Chunks {
     }
 }
 
-impl LeaderState for Chunks {
-    type Request = ();
-    type Response = ();
+impl Persistence for Chunks {
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        let dir = if group == FIRST_GROUP { "mq".into() } else { format!("mq/{}", group.0) };
+        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
+    }
 }
 
 pub(crate) fn list() -> StoreList {

@@ -107,18 +107,18 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn apply(&mut self, origin: &Origin, op: E::Op, others_hold: Option<bool>) -> Outcome<E::Reply> {
         let mut cx = Context::new(self.now);
         let mut outcome = match others_hold {
-            None => self.store.apply(&mut cx, origin, op),
+            None => (E::CAPABILITIES.apply)(&mut self.store, &mut cx, origin, op),
             Some(others_hold) => {
-                let branch = Branch::of(self.store.compares_hold(origin, &op)? && others_hold);
-                self.store.check(origin, &op, branch)?;
+                let branch = Branch::of((E::CAPABILITIES.compares_hold)(&self.store, origin, &op)? && others_hold);
+                (E::CAPABILITIES.check)(&self.store, origin, &op, branch)?;
                 self.store.execute(&mut cx, origin, op, branch)
             }
         };
         while matches!(outcome, Ok(Step::Paused)) {
-            outcome = self.store.resume(&mut cx);
+            outcome = (E::CAPABILITIES.resume)(&mut self.store, &mut cx);
         }
         assert!(others_hold.is_none() || matches!(outcome, Ok(Step::Done(_))), "{origin:?}: checked, but not done");
-        self.store.turn(&mut cx).unwrap();
+        (E::CAPABILITIES.turn)(&mut self.store, &mut cx).unwrap();
         outcome
     }
 
@@ -128,10 +128,10 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         if let Some(answer) = self.store.read(&mut cx, ticket, query)? {
             return Ok(Some(answer));
         }
-        while self.store.next_turn() == Some(Nanos::ZERO) {
-            self.store.turn(&mut cx)?;
+        while (E::CAPABILITIES.next_turn)(&self.store) == Some(Nanos::ZERO) {
+            (E::CAPABILITIES.turn)(&mut self.store, &mut cx)?;
         }
-        self.store.cancel(&[ticket].into());
+        (E::CAPABILITIES.cancel)(&mut self.store, &[ticket].into());
         let answer = cx.effects.into_iter().find_map(|effect| match effect {
             Effect::Reply(to, result) if to == ticket => Some(result),
             _ => None,
@@ -142,13 +142,16 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn flush(&mut self, upto: Index, outcome: FlushOutcome) {
         let mut batch = StoreBatch::default();
         self.store.take_rows(upto, &mut batch);
-        assert!(batch.ops.iter().all(|(table, ..)| E::TABLES.contains(table)), "a row is outside the store's tables");
+        assert!(
+            batch.ops.iter().all(|(table, ..)| E::PROPERTIES.tables.contains(table)),
+            "a row is outside the store's tables"
+        );
         batch.ops.push(AppliedState { position: Position::new(1, upto.0), ..AppliedState::default() }.row());
         self.rejected = std::mem::take(&mut self.rejected).followed_by(batch);
         if outcome == FlushOutcome::Durable {
             self.rows.commit(std::mem::take(&mut self.rejected)).unwrap();
         }
-        self.store.rows_done(&mut Context::new(self.now), outcome);
+        (E::CAPABILITIES.rows_done)(&mut self.store, &mut Context::new(self.now), outcome);
     }
 
     fn restart(mut self, upto: Index) -> Self {
@@ -159,7 +162,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn snapshot(&mut self, upto: Index) -> StoreBatch {
         self.flush(upto, FlushOutcome::Durable);
         let mut ops = Vec::new();
-        for table in E::TABLES.iter().copied().chain([META_TABLE]) {
+        for table in E::PROPERTIES.tables.iter().copied().chain([META_TABLE]) {
             let mut copy = |key: &[u8], row: &[u8]| {
                 ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(row))));
                 true

@@ -1,44 +1,38 @@
-//! What a group requires of a store: [`Engine`] for replicated state, [`LeaderState`] for what only the leader holds.
+//! What a group requires of every store: [`Engine`] for its replicated state, and [`Operation`] for what it logs.
 //!
 //! A store persists its state as rows: keys and values in the state file.
 //!
-//! The member calls `load` and `new` at its start. A write then passes `admit` at the member that the client called,
-//! `prepare` at the leader if it needs that, and `apply` on every member. In an entry for several stores,
-//! `compares_hold`, `check` and `execute` take the place of `apply`. `take_rows` and `rows_done` enclose each flush.
+//! The member calls `load` and `new` at its start, `execute` on every member for each write, `read` on one member for each
+//! read, and `take_rows` for each flush.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::error::{AuthError, RequestError, StateError};
+use super::Capabilities;
+use crate::error::{RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::format::rewind::{Jump, Rewound};
 use crate::format::time::Time;
 use crate::ids::{CommandId, Ticket};
-use crate::limits::LimitValues;
-use crate::random::Rng;
-use crate::store::status::Status;
-use crate::users::Account;
 use crate::value::Message;
 use crate::version::ClusterVersion;
 
-/// The replicated state of one store in one group.
+/// The replicated state of one store in one group. What only some stores need is in optional traits: see [`Capabilities`].
 ///
 /// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
 ///    [`Context::now`], a [`Ticket`] or a local setting.
 /// 2. A rejected operation changes no data.
-/// 3. After `check` has accepted a branch, `execute` does not reject it.
+/// 3. `execute` rejects nothing. A store that rejects operations does so in [`check`](super::Preconditions::check).
 /// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
 /// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
 ///
 /// [`conformance`](super::conformance) tests rules 1 to 4. A [`Failure::Rejected`] goes to the client, and any other
 /// error stops the member.
-#[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// A write. It goes through the log.
     type Op: Operation;
@@ -46,49 +40,19 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     type Query: Message;
     /// The result of an operation or a query.
     type Reply: Message;
-    /// A one-way message from this member's process.
+    /// A one-way message from this member's process, for [`LocalWork::input`](super::LocalWork::input).
     type Input: fmt::Debug + Send + 'static;
-    /// A one-way message to this member's process.
+    /// A one-way message to this member's process. See [`Context::emit`].
     type Event: fmt::Debug + Send + 'static;
     /// Local settings. They may differ between members.
     type Settings: fmt::Debug + Send + Sync + 'static;
     /// What `load` reads.
     type Stored: fmt::Debug + Send + 'static;
 
-    /// The tables that hold this store's rows. No two stores share one. Tables from 200 on are free for your own.
-    const TABLES: &'static [Table];
-    /// The [`Self::TABLES`] whose writes are scattered over their keys, and which are seldom read after `load`.
-    /// The member keeps them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
-    const SCATTERED_TABLES: &'static [Table] = &[];
-    /// Whether the [data groups](crate::placement) have this store too. If false, only group 0 has it.
-    const IN_EVERY_GROUP: bool = true;
-    /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
-    /// uses it, because a member that still lacks it stops at its first operation. With several groups, a backup
-    /// uses each store that has a [`BackupGuard::Freeze`], so take none until all members have the store.
-    const CAN_BE_ADDED: bool = false;
-    /// The maximum time that a call waits, in addition to two election timeouts. A read that has begun has no limit.
-    const WAIT_MAX: Nanos = Nanos::from_secs(5);
-    /// The size of a write that is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES),
-    /// as long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
-    const WRITE_BYTES_MIN: usize = 0;
-    /// Whether one connection can make any number of concurrent calls. Such calls get only a part of the member's
-    /// capacity.
-    const IS_MULTIPLEXED: bool = false;
-    /// Whether a group's leader keeps data of this store outside the log. The leader's process then
-    /// gets `Output::Lease` (see `Request::Lease`), and `Output::HandOver` before a planned change of leader.
-    const IS_LEASED: bool = false;
-    /// The tables that [`Self::open_file`] needs for itself. They are not part of the state.
-    const FILE_TABLES: &'static [Table] = &[];
-
-    /// Wraps a group's rows in a state file that keeps large values (chunks) in its own files on `disk`. At most one
-    /// store of a member does this, and the others return `None`.
-    fn open_file(
-        group: GroupId,
-        rows: &Arc<dyn OrderedStore>,
-        disk: &Arc<dyn Disk>,
-    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
-        Ok(None)
-    }
+    /// The store's tables, and what else the member must know about it.
+    const PROPERTIES: Properties;
+    /// The optional traits that the store implements. The member calls no others.
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE;
 
     /// Reads the rows. This may take long: while the member serves, it runs on another thread.
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError>;
@@ -97,55 +61,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Replaces the state with a snapshot's. Deferred responses are still expected. Rows in flight are invalid.
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
 
-    /// Frees the bulk of the state, so that a snapshot's state fits in memory. Until the `install` that follows, the
-    /// store gets no entry, query, input, turn or flush. Notices, `report` and `coordinate` continue.
-    fn unload(&mut self) {}
-
-    /// Sets the group's replicated limits. Called after `new` and `install`, and each entry that changes them.
-    fn set_limits(&mut self, limits: &LimitValues) {}
-
-    /// Validates and completes an operation at the member that the client called, before it is proposed.
-    fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), RequestError> {
-        Ok(())
-    }
-    /// Validates a query. `corrupt` is true while the CORRUPT alarm is active.
-    fn admit_query(query: &Self::Query, settings: &Self::Settings, corrupt: bool) -> Result<(), RequestError> {
-        if corrupt { Err(RequestError::Corrupt) } else { Ok(()) }
-    }
-    /// Whether the query continues an earlier one. Those are still served during a shutdown.
-    fn is_continuation(query: &Self::Query) -> bool {
-        false
-    }
-
-    /// Denies `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`]. It is called at
-    /// apply, so it is part of the log's format.
-    fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), RequestError> {
-        Err(AuthError::PermissionDenied.into())
-    }
-    /// Whether a user without the role `root` may make a read. It is called when the read is served, and not for a
-    /// continuation.
-    fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
-        false
-    }
-
-    /// Applies an operation that is alone in its entry.
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Reply> {
-        self.before_entry();
-        let branch = Branch::of(self.compares_hold(origin, &op)?);
-        self.check(origin, &op, branch)?;
-        self.execute(cx, origin, op, branch)
-    }
-    /// Precedes `compares_hold`. A store that has lent its state to another thread takes it back here.
-    fn before_entry(&mut self) {}
-    /// Evaluates the operation's compares. An entry takes its success branch if they hold in all its stores.
-    fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
-        Ok(true)
-    }
-    /// Rejects the operation if its `branch` cannot run. No store of the entry changes then.
-    fn check(&self, origin: &Origin, op: &Self::Op, branch: Branch) -> Result<(), Failure> {
-        Ok(())
-    }
-    /// Runs a checked branch. In an entry with several operations the response must not follow later.
+    /// Applies an operation. The `branch` is `Failure` if a compare of this or another store in the entry has failed. In an
+    /// entry with several operations the response must not follow later.
     fn execute(
         &mut self,
         cx: &mut Context<Self>,
@@ -153,208 +70,67 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         op: Self::Op,
         branch: Branch,
     ) -> Outcome<Self::Reply>;
-    /// Continues after [`Step::Paused`], once per turn. In between, only the result of [`Context::offload`] reaches
-    /// any store.
-    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Reply> {
-        unreachable!("this store never pauses")
-    }
-    /// Whether the paused operation waits for [`Context::offload`]. The member then takes no turns on its behalf.
-    fn awaits_input(&self) -> bool {
-        false
-    }
-
     /// Serves a query, or returns `None` and responds later with [`Context::reply`].
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Reply>;
-    /// Drops the deferred responses whose clients no longer wait. Some of the tickets may belong to other stores.
-    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
-    /// Handles a message from this member's process, or the result of [`Context::offload`].
-    fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
-    /// Handles a change in the group or the member.
-    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {}
-    /// Does a slice of local work. Runs at the end of each turn that has called a method with `&mut self`, or has
-    /// reached a deadline of the group.
-    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
-        Ok(())
-    }
-    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over. The member caches the result, and that
-    /// of `next_tick`, until it calls a method with `&mut self`.
-    fn next_turn(&self) -> Option<Nanos> {
-        None
-    }
 
     /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
-    /// Whether the flush may come later than usual, for more time and more entries. It is called after each entry that
-    /// has only an operation of this store. That pays off if later changes replace earlier rows, and if the store calls
-    /// [`Context::request_flush`] before its rows take too much memory.
-    fn can_defer_flush(&self) -> bool {
-        false
-    }
-    /// The number of things, such as partitions, for which the next flush adds rows however little each has changed. The
-    /// more there are, the longer a flush waits for further bytes. `None` forbids that wait.
-    fn flush_overhead(&self) -> Option<usize> {
-        Some(0)
-    }
-    /// Completes the flush that `take_rows` began.
-    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {}
     /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
-    /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
-    fn check_invariants(&self) {}
-    /// Adds this store's stats. It is called every few seconds for every group, so it must be quick.
-    fn report(&self, status: &mut Status) {}
-    /// Whether an election in this group can lose data that its leader keeps outside the log. The followers then ignore
-    /// crash hints, which may be false, and wait for the election timeout.
-    fn has_unreplicated_data(&self) -> bool {
-        false
-    }
-    /// A counter of changes for the header of every response. At most one store of a member has one.
-    fn revision(&self) -> i64 {
-        0
-    }
-    /// Reads the [`Self::revision`] from the rows of group 0, without loading them. It describes a backup.
-    fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
-        Ok(0)
-    }
-    /// How a backup keeps this store consistent across groups. A store whose groups are independent needs no guard.
-    fn backup_guard() -> Option<BackupGuard<Self>> {
-        None
-    }
-    /// Converts the rows of a backup with several [global groups](super::GlobalGroups), which become data groups.
-    ///
-    /// `groups` is in order. It has all global groups, and those of the other data groups that this member restores. The
-    /// result for a group must be equal on all members, so it must not depend on another of those data groups.
-    fn convert_global_groups(groups: &[RestoredGroup]) -> Result<(), StateError> {
-        Ok(())
-    }
-    /// The bytes in group 0 that count against the member's quota. See [`Space::Quota`].
-    fn quota_bytes(&self) -> u64 {
-        0
-    }
-    /// The bytes that a replica of this store takes on disk. The sum over the stores of a data group decides where it fits.
-    fn stored_bytes(&self) -> u64 {
-        0
-    }
-    /// The memory that a replica of this store takes. Like [`Self::stored_bytes`], it is called after every batch of
-    /// entries, so it must be quick.
-    fn memory_bytes(&self) -> u64 {
-        0
-    }
-    /// Handles what the leader of a data group has [published](Context::publish). Every store of group 0 gets it.
-    fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
-    /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
-    fn is_removing_rows(&self) -> bool {
-        false
-    }
-    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`]. It runs in every
-    /// turn of a busy member.
-    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        false
-    }
-    /// Does the work that concerns several groups, if there are several. A store that only group 0 has gets it too.
-    ///
-    /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
-    /// A read that is served immediately does not count. Work that waits for a time needs [`Self::next_turn`].
-    fn coordinate(groups: &mut impl Groups<Self>) {}
 }
 
-/// Keeps a store's groups from contradicting each other in a [backup](crate::recovery::backup), which views them at
-/// different moments.
-#[derive(Debug)]
-pub enum BackupGuard<E: Engine> {
-    /// The backup freezes the store in each of its groups until it has all views. A frozen store must reject the changes
-    /// that depend on another group. Others can continue. The restored rows still have the freeze.
-    Freeze {
-        /// Builds the operation that freezes the store for `ms` of log time on behalf of the backup `id`, or releases it
-        /// if `ms` is 0.
-        op: fn(id: u64, ms: u64) -> E::Op,
-        /// The reply to that operation, unless another backup holds the freeze, or the one to release has expired.
-        success: E::Reply,
-    },
-    /// The store moves data between groups. The backup retries until nothing has moved while it took its views.
-    Layout {
-        /// Reads from group 0 where the data is.
-        query: E::Query,
-        /// Returns a number that rises with each move, or `None` during a move.
-        version: fn(E::Reply) -> Option<u64>,
-    },
+/// The constants of a store. Start from [`Properties::new`], which has the defaults.
+#[derive(Clone, Copy, Debug)]
+pub struct Properties {
+    /// The tables that hold this store's rows. No two stores share one. Tables from 200 on are free for your own.
+    pub tables: &'static [Table],
+    /// The `tables` whose writes are scattered over their keys, and which are seldom read after `load`. The member keeps
+    /// them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
+    pub scattered_tables: &'static [Table],
+    /// The tables that [`Persistence::open_file`](super::Persistence::open_file) needs for itself. They are not part of
+    /// the state.
+    pub file_tables: &'static [Table],
+    /// Whether the [data groups](crate::placement) have this store too. If false, only group 0 has it.
+    pub in_every_group: bool,
+    /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
+    /// uses it, because a member that still lacks it stops at its first operation. With several groups, a backup
+    /// uses each store that has a [freeze](super::BackupGuard::Freeze), so take none until all members have the store.
+    pub can_be_added: bool,
+    /// The maximum time that a call waits, in addition to two election timeouts. A read that has begun has no limit.
+    pub wait_max: Nanos,
+    /// The size of a write that is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES),
+    /// as long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
+    pub write_bytes_min: usize,
+    /// Whether one connection can make any number of concurrent calls. Such calls get only a part of the member's
+    /// capacity.
+    pub is_multiplexed: bool,
+    /// Whether the process of a group's leader serves clients under the leader's lease, without the log. It then gets
+    /// `Output::Lease` (see `Request::Lease`), and `Output::HandOver` before a planned change of leader.
+    pub is_leased: bool,
 }
 
-/// One group of a backup, for [`Engine::convert_global_groups`].
-#[derive(Debug)]
-pub struct RestoredGroup {
-    /// The group's number.
-    pub id: GroupId,
-    /// The imported rows of all its stores.
-    pub rows: Arc<dyn OrderedStore>,
-    /// The time of its last entry.
-    pub time: Time,
-}
-
-/// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of a turn.
-pub trait Groups<E: Engine> {
-    /// The member's monotonic clock.
-    fn now(&self) -> Nanos;
-    /// How many data groups were [added](crate::placement::Placement::added_groups) to the cluster.
-    fn added_groups(&self) -> u32;
-    /// Lists the data groups that have a replica here. It may be far behind.
-    fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId>;
-    /// Returns the store in a group, or `None` if the member has no such group, or the group does not have the store.
-    fn get(&self, group: GroupId) -> Option<&E> {
-        self.other(group)
+impl Properties {
+    /// Describes a store that every group has, and whose calls wait for 5 s. The other properties are empty, 0 or false.
+    pub const fn new(tables: &'static [Table]) -> Self {
+        Self {
+            tables,
+            scattered_tables: &[],
+            file_tables: &[],
+            in_every_group: true,
+            can_be_added: false,
+            wait_max: Nanos::from_secs(5),
+            write_bytes_min: 0,
+            is_multiplexed: false,
+            is_leased: false,
+        }
     }
-    /// Like [`Self::get`], for another store.
-    fn other<O: Engine>(&self, group: GroupId) -> Option<&O>;
-    /// Whether this member leads the group, and has applied everything that earlier leaders committed.
-    fn leads(&self, group: GroupId) -> bool;
-    /// Like [`Context::propose`], for any store of a group that this member leads.
-    fn propose(&mut self, group: GroupId, op: impl Operation);
-    /// Asks the leader of any group to propose `op`. The request may be lost, late or duplicated.
-    fn offer(&mut self, group: GroupId, op: impl Operation);
-    /// Changes what is local in one store. Its replicated state must stay as it is.
-    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>));
-}
-
-/// What only a group's leader holds of a store, such as lease clocks. It starts empty in every term.
-#[expect(unused_variables, reason = "default methods name their parameters for the reader")]
-pub trait LeaderState: Engine {
-    /// A request that only the leader can serve. It may arrive more than once.
-    type Request: prost::Message + Default;
-    /// The leader's response. A store without leader requests uses any type that fits here, and `()` as its `Request`.
-    type Response: prost::Message + Default + Into<Self::Reply>;
-
-    /// Begins a term: this member leads, and has applied everything that earlier leaders committed.
-    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
-    /// The term is over. Prepared commands get no `conclude`.
-    /// They may still be applied, but only before the next `begin` on any member.
-    fn end(&mut self, cx: &mut Context<Self>) {}
-
-    /// Responds to a request. A quorum has confirmed the leadership since the request arrived.
-    fn request(&mut self, cx: &mut Context<Self>, request: Self::Request) -> LeaderReply<Self::Response> {
-        LeaderReply::Retry
-    }
-    /// When `tick` must run next.
-    fn next_tick(&self) -> Option<Nanos> {
-        None
-    }
-    /// Runs the leader's timers, for example to propose an expiry.
-    fn tick(&mut self, cx: &mut Context<Self>) {}
-
-    /// Returns the operation to log in place of `op`, or `None` and passes it to [`Context::prepared`] later. It is
-    /// called only with [`Operation::NEEDS_PREPARE`]. The command is proposed in this term or not at all. To reject,
-    /// log an operation that `check` rejects.
-    fn prepare(&mut self, cx: &mut Context<Self>, id: CommandId, op: Self::Op) -> Option<Self::Op> {
-        Some(op)
-    }
-    /// Called after each `prepare`, once the whole entry is applied or the command is known to have no effect.
-    fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId) {}
 }
 
 /// An operation as it is stored in the log: one protobuf field of the head, and any number of payload sections.
 pub trait Operation: Message {
     /// The field numbers reserved for this store. A number is never reused. Those from 1,000 on are free for your own.
     const NUMBERS: RangeInclusive<u32>;
-    /// Whether the leader must pass this store's operations to [`LeaderState::prepare`] first.
+    /// Whether the leader must pass this store's operations to [`LeaderState::prepare`](super::LeaderState::prepare) first.
     const NEEDS_PREPARE: bool = false;
 
     /// Calls [`Body::put_field`] once. Large values go into [`Body::sections`], which are not copied.
@@ -426,7 +202,7 @@ pub enum Space {
     /// The operation counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
     Quota,
     /// The operation must leave free disk space for other writes. It is rejected while disks are low, or while
-    /// [`Engine::is_full`].
+    /// [`Resources::is_full`](super::Resources::is_full).
     Spare,
 }
 
@@ -505,7 +281,7 @@ pub enum Step<A> {
     /// Like `Deferred`, but the response needs only long work at this member, such as a read. So the call has no
     /// deadline any more.
     Reading,
-    /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
+    /// The operation is half applied. The member calls [`Resumable::resume`](super::Resumable::resume) in each following turn, until it is done.
     Paused,
 }
 
@@ -523,7 +299,7 @@ pub enum Failure {
 /// How soon a store needs the flush that it [requests](Context::request_flush).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushPriority {
-    /// Like `Background`, but it waits for more bytes while the [overhead](Engine::flush_overhead) of all stores in the
+    /// Like `Background`, but it waits for more bytes while the [overhead](super::Persistence::flush_overhead) of all stores in the
     /// same file is high. Nothing needs this flush, but a smaller one delays the log less.
     IfEfficient,
     /// Within a tenth of the usual interval.
@@ -539,15 +315,6 @@ pub enum FlushOutcome {
     Durable,
     /// The disk was full. The group retries these rows.
     DiskFull,
-}
-
-/// What the leader does with a request.
-#[derive(Debug, PartialEq)]
-pub enum LeaderReply<R> {
-    /// The leader sends this response.
-    Now(R),
-    /// The request is resent shortly.
-    Retry,
 }
 
 /// The current time, and the buffer for a store's effects.
@@ -615,7 +382,7 @@ impl<E: Engine> Context<E> {
         self.effects.push(Effect::Emit(event));
     }
 
-    /// Runs `work` on another thread. Its result comes back through [`Engine::input`], even while an entry is paused.
+    /// Runs `work` on another thread. Its result comes back through [`LocalWork::input`](super::LocalWork::input), even while an entry is paused.
     /// Nothing waits for it at a shutdown.
     pub fn offload(&mut self, work: impl FnOnce() -> E::Input + Send + 'static) {
         self.effects.push(Effect::Offload(Job::new(work)));
@@ -629,24 +396,5 @@ impl<E: Engine> Context<E> {
     /// Adds a result of the current entry to the group's digest. For stores that keep no digest of their own.
     pub fn chain(&mut self, result: u64) {
         self.effects.push(Effect::Chain(result));
-    }
-}
-
-impl<E: LeaderState> Context<E> {
-    /// Proposes an operation in this term or not at all. The store learns of success only by applying it.
-    pub fn propose(&mut self, op: E::Op) {
-        self.effects.push(Effect::Propose(op));
-    }
-
-    /// Sends `gossip` to [`Engine::on_gossip`] on every other member, if this one leads a data group. They get the last
-    /// gossip of a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`]. At most
-    /// one store of a member publishes.
-    pub fn publish(&mut self, gossip: Bytes) {
-        self.effects.push(Effect::Publish(gossip));
-    }
-
-    /// Completes a deferred [`LeaderState::prepare`].
-    pub fn prepared(&mut self, id: CommandId, op: E::Op) {
-        self.effects.push(Effect::Prepared(id, op));
     }
 }

@@ -10,7 +10,8 @@ use std::fmt;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::engine::{Engine, LeaderState, Operation, Space, Weight};
+use super::engine::{Engine, Operation, Space, Weight};
+use super::optional::LeaderState;
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
 use crate::store::status::{GroupStatus, Status};
 use crate::users::Principal;
@@ -137,7 +138,11 @@ pub struct Query {
 impl Query {
     /// Addresses `query` to the store `E`.
     pub fn new<E: Engine>(query: E::Query) -> Self {
-        Self { store: id_of::<E>(), is_continuation: E::is_continuation(&query), value: Value::new(query) }
+        Self {
+            store: id_of::<E>(),
+            is_continuation: (E::CAPABILITIES.is_continuation)(&query),
+            value: Value::new(query),
+        }
     }
 
     /// Returns `None` for a query to another store.
@@ -145,7 +150,7 @@ impl Query {
         self.value.get().filter(|_| self.store == id_of::<E>())
     }
 
-    /// Whether the query fetches the next part of an earlier one, according to [`Engine::is_continuation`].
+    /// Whether the query fetches the next part of an earlier one, according to [`is_continuation`](super::Admission::is_continuation).
     pub const fn is_continuation(&self) -> bool {
         self.is_continuation
     }

@@ -37,7 +37,8 @@ use crate::random::mix;
 use crate::store::list::StoreList;
 use crate::store::status::{AlarmKind, Status};
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step,
+    Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, LocalWork, Notice, Origin,
+    Outcome, Permissions, Preconditions, Properties, Rng, Setup, Step,
 };
 use crate::users::Account;
 use crate::version::ClusterVersion;
@@ -104,8 +105,13 @@ impl Engine for SystemStore {
     type Stored = System;
 
     // The system tables share this table with the group's applied state.
-    const TABLES: &'static [Table] = &[META_TABLE];
-    const IN_EVERY_GROUP: bool = false;
+    const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[META_TABLE]) };
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
+        .with_admission()
+        .with_permissions()
+        .with_preconditions()
+        .with_local_work()
+        .with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<System, StateError> {
         System::read(&*rows.view()?)
@@ -118,33 +124,6 @@ impl Engine for SystemStore {
     fn install(&mut self, _: &mut Context<Self>, tables: System) {
         self.tables = tables;
         self.version += 1;
-    }
-
-    fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), RequestError> {
-        let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        match op {
-            Op::SetName(name) if name.len() > NAME_BYTES_MAX || !is_plain(name) => Err(RequestError::Invalid(
-                format!("a cluster's name has at most {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'").into(),
-            )),
-            _ => Ok(()),
-        }
-    }
-
-    /// Admits every read, because an operator needs the members and the alarms while CORRUPT is active.
-    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), RequestError> {
-        Ok(())
-    }
-
-    fn may_read(&self, _: &Account, query: &Query) -> bool {
-        matches!(query, Query::MemberList | Query::Alarms { .. })
-    }
-
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
-        self.apply_op(cx, origin, op)
-    }
-
-    fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
-        Err(RequestError::Invalid("the system tables cannot commit together with other stores".into()).into())
     }
 
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<MembershipReply> {
@@ -166,6 +145,50 @@ impl Engine for SystemStore {
         }
     }
 
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        self.tables.take_rows(batch);
+    }
+
+    /// Always 0, because the results go into the group's chain instead.
+    fn digest(&self) -> u64 {
+        0
+    }
+}
+
+impl Admission for SystemStore {
+    fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), RequestError> {
+        let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        match op {
+            Op::SetName(name) if name.len() > NAME_BYTES_MAX || !is_plain(name) => Err(RequestError::Invalid(
+                format!("a cluster's name has at most {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'").into(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Admits every read, because an operator needs the members and the alarms while CORRUPT is active.
+    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), RequestError> {
+        Ok(())
+    }
+}
+
+impl Permissions for SystemStore {
+    fn may_read(&self, _: &Account, query: &Query) -> bool {
+        matches!(query, Query::MemberList | Query::Alarms { .. })
+    }
+}
+
+impl Preconditions for SystemStore {
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
+        self.apply_op(cx, origin, op)
+    }
+
+    fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
+        Err(RequestError::Invalid("the system tables cannot commit together with other stores".into()).into())
+    }
+}
+
+impl LocalWork for SystemStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.waiting_changes.retain(|(ticket, _)| !tickets.contains(ticket));
     }
@@ -175,32 +198,14 @@ impl Engine for SystemStore {
             self.cluster_version = version;
         }
     }
+}
 
-    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        self.tables.take_rows(batch);
-    }
-
-    /// Always 0, because the results go into the group's chain instead.
-    fn digest(&self) -> u64 {
-        0
-    }
-
+impl Diagnostics for SystemStore {
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
         status.cluster_version = self.cluster_version;
         status.cluster_name.clone_from(&self.tables.name);
         status.alarms = self.tables.alarms.iter().copied().collect();
-    }
-}
-
-impl LeaderState for SystemStore {
-    type Request = ();
-    type Response = ();
-}
-
-impl From<()> for MembershipReply {
-    fn from((): ()) -> Self {
-        Self::Done
     }
 }
 

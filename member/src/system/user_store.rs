@@ -18,8 +18,8 @@ use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
 use crate::store::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, FlushPriority, LeaderState, Operation, Origin, Outcome, Setup, Step,
-    Weight,
+    Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushPriority, Operation,
+    Origin, Outcome, Preconditions, Properties, Resources, Setup, Step, Weight,
 };
 use crate::users::{Accounts, Op, RowKey, TABLE, Token};
 
@@ -66,8 +66,9 @@ impl Engine for UserStore {
     type Settings = ();
     type Stored = Accounts;
 
-    const TABLES: &'static [Table] = &[TABLE];
-    const IN_EVERY_GROUP: bool = false;
+    const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[TABLE]) };
+    const CAPABILITIES: Capabilities<Self> =
+        Capabilities::NONE.with_admission().with_preconditions().with_resources().with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Accounts, StateError> {
         Accounts::read(&*rows.view()?)
@@ -77,10 +78,6 @@ impl Engine for UserStore {
         Self { accounts: Arc::new(accounts), changed: BTreeSet::new(), records_max: usize::MAX }
     }
 
-    fn set_limits(&mut self, limits: &LimitValues) {
-        self.records_max = limits.len(limits::AUTH_RECORDS);
-    }
-
     fn install(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
         self.changed.clear();
         if accounts.revision() != self.accounts.revision() {
@@ -88,11 +85,31 @@ impl Engine for UserStore {
         }
     }
 
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<UserReply> {
+        unreachable!("`check` accepts nothing")
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, UserQuery::Accounts: UserQuery) -> Deferrable<UserReply> {
+        Ok(Some(UserReply::Accounts(Arc::clone(&self.accounts))))
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        batch.ops.extend(std::mem::take(&mut self.changed).iter().map(|key| self.accounts.row(key)));
+    }
+
+    fn digest(&self) -> u64 {
+        self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
+    }
+}
+
+impl Admission for UserStore {
     /// Admits every read: an operator must be able to log in while an alarm is active, in order to clear it.
     fn admit_query(_: &UserQuery, (): &(), _corrupt: bool) -> Result<(), RequestError> {
         Ok(())
     }
+}
 
+impl Preconditions for UserStore {
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<UserReply> {
         // The log only carries a token to the APIs of all members. It is not stored, so a restart or a snapshot can
         // lose it. Its client then logs in again.
@@ -116,23 +133,15 @@ impl Engine for UserStore {
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(RequestError::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
+}
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<UserReply> {
-        unreachable!("`check` accepts nothing")
+impl Resources for UserStore {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.records_max = limits.len(limits::AUTH_RECORDS);
     }
+}
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, UserQuery::Accounts: UserQuery) -> Deferrable<UserReply> {
-        Ok(Some(UserReply::Accounts(Arc::clone(&self.accounts))))
-    }
-
-    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        batch.ops.extend(std::mem::take(&mut self.changed).iter().map(|key| self.accounts.row(key)));
-    }
-
-    fn digest(&self) -> u64 {
-        self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
-    }
-
+impl Diagnostics for UserStore {
     fn report(&self, status: &mut Status) {
         let [users, roles] = self.accounts.counts();
         status.usage.record(limits::AUTH_RECORDS.name, users.max(roles) as u64, self.records_max as u64);
@@ -143,19 +152,6 @@ impl UserStore {
     fn publish(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
         self.accounts = Arc::new(accounts);
         cx.emit(UserEvent::Accounts(Arc::clone(&self.accounts)));
-    }
-}
-
-/// Every store must implement this. This one has no state at the leader, and serves no leader requests.
-impl LeaderState for UserStore {
-    type Request = ();
-    type Response = ();
-}
-
-/// Converts the empty `LeaderState::Response`.
-impl From<()> for UserReply {
-    fn from((): ()) -> Self {
-        Self::Done
     }
 }
 

@@ -52,7 +52,8 @@ pub(super) async fn check_capacity(member_client: &MemberClient, txn: &Txn) -> R
     }
 
     let all_led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
-    let waited = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), all_led).await.or(Err(RequestError::NoLeader))?;
+    let waited =
+        timeout(Duration::from_nanos(MqStore::PROPERTIES.wait_max.0), all_led).await.or(Err(RequestError::NoLeader))?;
     let has_space = waited.or(Err(RequestError::Stopped))?.short.is_disjoint(&groups);
     if has_space { Ok(()) } else { Err(RequestError::NoSpace) }
 }
@@ -90,7 +91,9 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
 /// Dropping the future ends only the wait.
 pub(super) async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Decided, RequestError> {
     while let Some((group, position)) = decided.awaited() {
-        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
+        let reply =
+            timeout(Duration::from_nanos(MqStore::PROPERTIES.wait_max.0), arrival(member_client, group, position))
+                .await;
         // The transaction is committed. Passing on the read's own error could tell the caller that nothing has changed,
         // so every error becomes `Unknown`.
         let offsets = reply.or(Err(RequestError::TimedOut))?.or(Err(RequestError::Unknown))?;

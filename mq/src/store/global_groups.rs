@@ -28,7 +28,7 @@ struct Loaded<'a> {
     store: MqStore,
 }
 
-/// See [`Engine::convert_global_groups`].
+/// See [`MultiGroup::convert_global_groups`].
 pub(super) fn convert(groups: &[RestoredGroup]) -> Result<(), StateError> {
     let mut all = groups.iter().map(Loaded::new).collect::<Result<Vec<_>, _>>()?;
     let global_count = groups.partition_point(|group| group.id.0 < FIRST_DATA_GROUP);

@@ -44,8 +44,9 @@ use triune_member::ClusterVersion;
 use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
-    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin,
-    Outcome, RestoredGroup, Rng, Setup, StateError, Step, Ticket,
+    Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
+    FlushPriority, Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
+    Properties, Resources, RestoredGroup, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
@@ -109,42 +110,43 @@ impl Engine for MqStore {
     type Settings = Limits;
     type Stored = Stored;
 
-    const TABLES: &'static [Table] = &[
-        tables::TOTALS,
-        tables::TOPICS,
-        tables::PARTITIONS,
-        tables::PRODUCERS,
-        tables::TIMES,
-        tables::RECORDS,
-        tables::CLEANUPS,
-        tables::CONSUMER_GROUPS,
-        tables::TRANSACTIONS,
-        tables::OPEN_TRANSACTIONS,
-        tables::ABORTED_TRANSACTIONS,
-        tables::OUTBOX,
-        tables::SHARES,
-        tables::QUOTAS,
-        tables::EXTENTS,
-        tables::OBJECTS,
-    ];
-    /// How long a request may wait. After a timeout, a producer without idempotence stores its records twice, so a long
-    /// wait is the lesser harm.
-    const WAIT_MAX: Nanos = Nanos::from_secs(8);
-
-    /// The size of a write that the log must accept. Compaction and delayed messages write the largest batch again,
-    /// together with the small ones around it.
-    const WRITE_BYTES_MIN: usize = crate::BATCH_BYTES_MAX + (4 << 20);
-
-    const FILE_TABLES: &'static [Table] = &[tables::SEGMENTS];
-
-    fn open_file(
-        group: GroupId,
-        rows: &Arc<dyn OrderedStore>,
-        disk: &Arc<dyn Disk>,
-    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
-        let dir = if group.0 == 0 { layout::MQ.into() } else { format!("{}/{}", layout::MQ, group.0) };
-        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
-    }
+    const PROPERTIES: Properties = Properties {
+        // How long a request may wait. After a timeout, a producer without idempotence stores its records twice, so a long
+        // wait is the lesser harm.
+        wait_max: Nanos::from_secs(8),
+        // The size of a write that the log must accept. Compaction and delayed messages write the largest batch again,
+        // together with the small ones around it.
+        write_bytes_min: crate::BATCH_BYTES_MAX + (4 << 20),
+        file_tables: &[tables::SEGMENTS],
+        ..Properties::new(&[
+            tables::TOTALS,
+            tables::TOPICS,
+            tables::PARTITIONS,
+            tables::PRODUCERS,
+            tables::TIMES,
+            tables::RECORDS,
+            tables::CLEANUPS,
+            tables::CONSUMER_GROUPS,
+            tables::TRANSACTIONS,
+            tables::OPEN_TRANSACTIONS,
+            tables::ABORTED_TRANSACTIONS,
+            tables::OUTBOX,
+            tables::SHARES,
+            tables::QUOTAS,
+            tables::EXTENTS,
+            tables::OBJECTS,
+        ])
+    };
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
+        .with_admission()
+        .with_permissions()
+        .with_preconditions()
+        .with_local_work()
+        .with_persistence()
+        .with_resources()
+        .with_diagnostics()
+        .with_multi_group()
+        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         Ok(Stored(
@@ -184,84 +186,6 @@ impl Engine for MqStore {
         self.wake_polls(cx, Nanos::MAX);
         self.complete_arrivals(cx);
         self.release_producers(cx);
-    }
-
-    fn set_limits(&mut self, limits: &LimitValues) {
-        for (limit, max) in with_limit_rows(&mut self.shared_limits) {
-            *max = limits.len(limit);
-        }
-        self.shared_limits.apply(
-            &mut self.queue,
-            &mut self.consumer_groups.coordinator,
-            &mut self.transactions.coordinator,
-        );
-    }
-
-    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
-        // A corrupt member serves no reads. `Layout` is exempt: a member needs it to become ready, and it returns no
-        // records.
-        if corrupt && !matches!(query, Query::Layout) { Err(RequestError::Corrupt) } else { Ok(()) }
-    }
-
-    /// Selects the queries that are served during a shutdown. They fetch the result of a cross-store transaction that
-    /// is already committed.
-    fn is_continuation(query: &Query) -> bool {
-        matches!(query, Query::Arrival(_) | Query::AwaitDelivery { .. })
-    }
-
-    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), RequestError> {
-        let op = if let Op::Stamped(stamped) = op { &mut stamped.1 } else { op };
-        match op {
-            Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
-            Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
-                return Err(RequestError::Invalid(
-                    format!("one request can delete at most {DELETIONS_MAX} topics").into(),
-                ));
-            }
-            Op::ConsumerGroup(op) => consumer_groups::admit(&op.to_bytes())?,
-            Op::Share(op) => consumer_groups::admit(&op.to_bytes())?,
-            Op::Transaction(op) => consumer_groups::admit(&op.to_bytes())?,
-            // These settings travel in the entry, so that members with other settings get the same result.
-            Op::Txn(txn) => {
-                txn.requires_topics = !limits.auto_create_topics;
-                txn.partitions_default = limits.partitions_default;
-                txn.topic_defaults = limits.topic_defaults;
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// The Kafka API checks permissions itself. Only a cross-store transaction names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
-        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
-        for step in txn.all_steps() {
-            match step {
-                crate::Step::Publish(step) => {
-                    permissions::require(account, AclOperation::Write, ResourceType::Topic, &step.topic)?
-                }
-                crate::Step::Commit(step) => {
-                    permissions::require(account, AclOperation::Read, ResourceType::Group, &step.consumer_group)?;
-                    permissions::require(account, AclOperation::Read, ResourceType::Topic, &step.topic)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        // The request was delayed, and its client has meanwhile continued through another connection. Applying it now
-        // could undo the client's newer requests.
-        if matches!(op, Op::Stamped(stamped) if self.queue.is_overtaken(&stamped.0)) {
-            return Err(RequestError::Late.into());
-        }
-        let op = op.unstamped();
-        self.check_in_group(origin, op)?;
-        let Op::Txn(txn) = op else { return Ok(()) };
-        Ok(self
-            .queue
-            .check_txn(&self.consumer_groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
-            .map_err(rejection)?)
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<QueueReply> {
@@ -436,6 +360,95 @@ impl Engine for MqStore {
         }))
     }
 
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        self.queue.take_rows(batch);
+        self.consumer_groups.take_rows(batch);
+        self.transactions.take_rows(batch);
+        self.gc_error = self.queue.collect_garbage(batch).err();
+    }
+
+    fn digest(&self) -> u64 {
+        self.queue
+            .digest()
+            .wrapping_add(self.consumer_groups.coordinator.digest())
+            .wrapping_add(self.transactions.coordinator.digest())
+    }
+}
+
+impl Admission for MqStore {
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
+        // A corrupt member serves no reads. `Layout` is exempt: a member needs it to become ready, and it returns no
+        // records.
+        if corrupt && !matches!(query, Query::Layout) { Err(RequestError::Corrupt) } else { Ok(()) }
+    }
+
+    /// Selects the queries that are served during a shutdown. They fetch the result of a cross-store transaction that
+    /// is already committed.
+    fn is_continuation(query: &Query) -> bool {
+        matches!(query, Query::Arrival(_) | Query::AwaitDelivery { .. })
+    }
+
+    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), RequestError> {
+        let op = if let Op::Stamped(stamped) = op { &mut stamped.1 } else { op };
+        match op {
+            Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
+            Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
+                return Err(RequestError::Invalid(
+                    format!("one request can delete at most {DELETIONS_MAX} topics").into(),
+                ));
+            }
+            Op::ConsumerGroup(op) => consumer_groups::admit(&op.to_bytes())?,
+            Op::Share(op) => consumer_groups::admit(&op.to_bytes())?,
+            Op::Transaction(op) => consumer_groups::admit(&op.to_bytes())?,
+            // These settings travel in the entry, so that members with other settings get the same result.
+            Op::Txn(txn) => {
+                txn.requires_topics = !limits.auto_create_topics;
+                txn.partitions_default = limits.partitions_default;
+                txn.topic_defaults = limits.topic_defaults;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Permissions for MqStore {
+    /// The Kafka API checks permissions itself. Only a cross-store transaction names its user.
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
+        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
+        for step in txn.all_steps() {
+            match step {
+                crate::Step::Publish(step) => {
+                    permissions::require(account, AclOperation::Write, ResourceType::Topic, &step.topic)?
+                }
+                crate::Step::Commit(step) => {
+                    permissions::require(account, AclOperation::Read, ResourceType::Group, &step.consumer_group)?;
+                    permissions::require(account, AclOperation::Read, ResourceType::Topic, &step.topic)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Preconditions for MqStore {
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        // The request was delayed, and its client has meanwhile continued through another connection. Applying it now
+        // could undo the client's newer requests.
+        if matches!(op, Op::Stamped(stamped) if self.queue.is_overtaken(&stamped.0)) {
+            return Err(RequestError::Late.into());
+        }
+        let op = op.unstamped();
+        self.check_in_group(origin, op)?;
+        let Op::Txn(txn) = op else { return Ok(()) };
+        Ok(self
+            .queue
+            .check_txn(&self.consumer_groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
+            .map_err(rejection)?)
+    }
+}
+
+impl LocalWork for MqStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.consumer_groups.cancel(tickets);
         self.cross_group.cancel(tickets);
@@ -480,12 +493,16 @@ impl Engine for MqStore {
         ];
         deadlines.into_iter().flatten().min()
     }
+}
 
-    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        self.queue.take_rows(batch);
-        self.consumer_groups.take_rows(batch);
-        self.transactions.take_rows(batch);
-        self.gc_error = self.queue.collect_garbage(batch).err();
+impl Persistence for MqStore {
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        let dir = if group.0 == 0 { layout::MQ.into() } else { format!("{}/{}", layout::MQ, group.0) };
+        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
     }
 
     fn flush_overhead(&self) -> Option<usize> {
@@ -508,14 +525,33 @@ impl Engine for MqStore {
             cx.request_flush(FlushPriority::Background);
         }
     }
+}
 
-    fn digest(&self) -> u64 {
-        self.queue
-            .digest()
-            .wrapping_add(self.consumer_groups.coordinator.digest())
-            .wrapping_add(self.transactions.coordinator.digest())
+impl Resources for MqStore {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        for (limit, max) in with_limit_rows(&mut self.shared_limits) {
+            *max = limits.len(limit);
+        }
+        self.shared_limits.apply(
+            &mut self.queue,
+            &mut self.consumer_groups.coordinator,
+            &mut self.transactions.coordinator,
+        );
     }
 
+    fn stored_bytes(&self) -> u64 {
+        self.queue.stats().stored_bytes
+    }
+
+    /// Whether the records of all the queue's groups on this member have reached the quota.
+    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
+        let mut stores = groups.peekable();
+        let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
+        stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
+    }
+}
+
+impl Diagnostics for MqStore {
     fn check_invariants(&self) {
         self.queue.check_invariants();
     }
@@ -541,23 +577,14 @@ impl Engine for MqStore {
             status.usage.record(limit.name, *used as u64, *max as u64);
         }
     }
+}
 
-    fn stored_bytes(&self) -> u64 {
-        self.queue.stats().stored_bytes
-    }
-
+impl MultiGroup for MqStore {
     /// Records the receipts that the leader of a data group has published to all members.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if let Ok(received) = prost::Message::decode(gossip) {
             self.relay.reported.insert(group, received);
         }
-    }
-
-    /// Whether the records of all the queue's groups on this member have reached the quota.
-    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        let mut stores = groups.peekable();
-        let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
-        stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
 
     /// A frozen group accepts records, but no decision, offset or message of another group. So each view has every record

@@ -297,7 +297,7 @@ fn a_request_records_up_to_2_048_sequence_numbers() {
 fn a_producer_is_answered_before_its_timeout_even_if_no_flush_ends() {
     let (mut store, mut cx) = store_with_topic();
     assert!(!produce(&mut store, &mut cx, 1) && produce(&mut store, &mut cx, 2));
-    cx.now = store.next_turn().filter(|at| at.since(cx.now) < MqStore::WAIT_MAX).unwrap();
+    cx.now = store.next_turn().filter(|at| at.since(cx.now) < MqStore::PROPERTIES.wait_max).unwrap();
     store.turn(&mut cx).unwrap();
     assert_eq!(answered(&mut cx), [Ticket::Command(2)]);
 }

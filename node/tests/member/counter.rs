@@ -12,8 +12,9 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{CommandId, RequestError};
 use triune_member::store::{
-    Body, Branch, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState, Operation,
-    Origin, Outcome, Payload, Setup, StateError, Step, Ticket, Weight,
+    Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState,
+    LocalWork, MultiGroup, Operation, Origin, Outcome, Payload, Preconditions, Properties, Setup, StateError, Step,
+    Ticket, Weight,
 };
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 
@@ -89,7 +90,9 @@ impl Engine for Counter {
     type Settings = Limits;
     type Stored = u64;
 
-    const TABLES: &'static [Table] = &[TABLE];
+    const PROPERTIES: Properties = Properties::new(&[TABLE]);
+    const CAPABILITIES: Capabilities<Self> =
+        Capabilities::NONE.with_preconditions().with_local_work().with_multi_group().with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<u64, StateError> {
         u64::decode(rows.get(TABLE, KEY)?.unwrap_or_default()).map_err(|_| StateError::Corrupt { key: KEY.to_vec() })
@@ -103,17 +106,6 @@ impl Engine for Counter {
         (self.value, self.changed) = (value, false);
     }
 
-    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
-        Ok(op.expect.is_none_or(|value| value == self.value))
-    }
-
-    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        if branch.is_success() && self.value.checked_add_signed(op.amount).is_none() {
-            return Err(RequestError::Invalid("the counter is out of range".into()).into());
-        }
-        Ok(())
-    }
-
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<Total> {
         if branch.is_success() {
             (self.value, self.changed) = (self.value.wrapping_add_signed(op.amount), true);
@@ -125,11 +117,6 @@ impl Engine for Counter {
         Ok(Some(Total(self.value)))
     }
 
-    fn turn(&mut self, _: &mut Context<Self>) -> Result<(), StoreError> {
-        self.turns += 1;
-        Ok(())
-    }
-
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         if std::mem::take(&mut self.changed) {
             batch.ops.push((TABLE, KEY.into(), Some(self.value.encode_to_vec().into())));
@@ -139,7 +126,29 @@ impl Engine for Counter {
     fn digest(&self) -> u64 {
         self.value
     }
+}
 
+impl Preconditions for Counter {
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        Ok(op.expect.is_none_or(|value| value == self.value))
+    }
+
+    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        if branch.is_success() && self.value.checked_add_signed(op.amount).is_none() {
+            return Err(RequestError::Invalid("the counter is out of range".into()).into());
+        }
+        Ok(())
+    }
+}
+
+impl LocalWork for Counter {
+    fn turn(&mut self, _: &mut Context<Self>) -> Result<(), StoreError> {
+        self.turns += 1;
+        Ok(())
+    }
+}
+
+impl MultiGroup for Counter {
     fn coordinate(_: &mut impl Groups<Self>) {
         COORDINATIONS.set(COORDINATIONS.get() + 1);
     }
@@ -178,7 +187,7 @@ impl LeaderState for Counter {
 }
 
 thread_local! {
-    /// The calls of `Engine::coordinate` by all members of this thread's test.
+    /// The calls of `MultiGroup::coordinate` by all members of this thread's test.
     pub(crate) static COORDINATIONS: Cell<u64> = const { Cell::new(0) };
 }
 

@@ -25,8 +25,9 @@ use prost::Message;
 use triune_member::api::{Reply, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Op, Operation, Origin, Outcome, Payload,
-    Rng, Setup, StateError, Step, Ticket, Weight,
+    Admission, Body, Capabilities, CommandError, Context, Deferrable, Diagnostics, Engine, Failure, Op, Operation,
+    Origin, Outcome, Payload, Permissions, Preconditions, Properties, Resources, Rng, Setup, StateError, Step, Ticket,
+    Weight,
 };
 use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -122,9 +123,10 @@ impl Engine for Cursors {
     type Settings = ();
     type Stored = Self;
 
-    const TABLES: &'static [Table] = &[TABLE];
-    const IN_EVERY_GROUP: bool = false;
-    const CAN_BE_ADDED: bool = true;
+    const PROPERTIES: Properties =
+        Properties { in_every_group: false, can_be_added: true, ..Properties::new(&[TABLE]) };
+    const CAPABILITIES: Capabilities<Self> =
+        Capabilities::NONE.with_admission().with_permissions().with_preconditions().with_resources().with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
@@ -145,40 +147,6 @@ impl Engine for Cursors {
 
     fn install(&mut self, _: &mut Context<Self>, stored: Self) {
         *self = stored;
-    }
-
-    fn set_limits(&mut self, limits: &LimitValues) {
-        self.bytes_max = limits.get(limits::CURSOR_BYTES);
-    }
-
-    fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), RequestError> {
-        let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        if is_valid { Ok(()) } else { Err(RequestError::Invalid("cursor name must be 1 to 512 bytes long".into())) }
-    }
-
-    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), RequestError> {
-        txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
-    }
-
-    fn may_read(&self, account: &Account, CursorQuery { name, .. }: &CursorQuery) -> bool {
-        account.allows(Access::Read, Resource::Named(NAMESPACE, name))
-    }
-
-    fn compares_hold(&self, origin: &Origin, txn: &CursorTxn) -> Result<bool, Failure> {
-        Ok(txn.guards.iter().all(|guard| self.value(&guard.name, origin.stamp_ms) <= guard.at_most))
-    }
-
-    fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
-        let steps = txn.branch(branch);
-        let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
-        let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
-        // Count the cursors that `execute` will remove as free. A rejected operation removes none, so a full
-        // store would otherwise stay full forever.
-        let freed: u64 = self.removable(steps, origin.stamp_ms).iter().map(|name| cost(name)).sum();
-        if added > freed && self.bytes + added - freed > self.bytes_max {
-            return Err(RequestError::Exhausted(FULL.into()).into());
-        }
-        Ok(())
     }
 
     fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, branch: Branch) -> Outcome<Vec<u64>> {
@@ -209,7 +177,51 @@ impl Engine for Cursors {
     fn digest(&self) -> u64 {
         self.digest
     }
+}
 
+impl Admission for Cursors {
+    fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), RequestError> {
+        let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        if is_valid { Ok(()) } else { Err(RequestError::Invalid("cursor name must be 1 to 512 bytes long".into())) }
+    }
+}
+
+impl Permissions for Cursors {
+    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), RequestError> {
+        txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
+    }
+
+    fn may_read(&self, account: &Account, CursorQuery { name, .. }: &CursorQuery) -> bool {
+        account.allows(Access::Read, Resource::Named(NAMESPACE, name))
+    }
+}
+
+impl Preconditions for Cursors {
+    fn compares_hold(&self, origin: &Origin, txn: &CursorTxn) -> Result<bool, Failure> {
+        Ok(txn.guards.iter().all(|guard| self.value(&guard.name, origin.stamp_ms) <= guard.at_most))
+    }
+
+    fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
+        let steps = txn.branch(branch);
+        let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
+        let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
+        // Count the cursors that `execute` will remove as free. A rejected operation removes none, so a full
+        // store would otherwise stay full forever.
+        let freed: u64 = self.removable(steps, origin.stamp_ms).iter().map(|name| cost(name)).sum();
+        if added > freed && self.bytes + added - freed > self.bytes_max {
+            return Err(RequestError::Exhausted(FULL.into()).into());
+        }
+        Ok(())
+    }
+}
+
+impl Resources for Cursors {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.bytes_max = limits.get(limits::CURSOR_BYTES);
+    }
+}
+
+impl Diagnostics for Cursors {
     fn check_invariants(&self) {
         let deadlines = self.cursors.iter().filter_map(|(name, it)| Some((it.deadline_ms?, Arc::clone(name))));
         assert_eq!(
@@ -222,21 +234,6 @@ impl Engine for Cursors {
 
     fn report(&self, status: &mut Status) {
         status.usage.record(limits::CURSOR_BYTES.name, self.bytes, self.bytes_max);
-    }
-}
-
-impl LeaderState for Cursors {
-    type Request = ();
-    type Response = NoResponse;
-}
-
-/// The response type of a store whose leader accepts no requests.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct NoResponse {}
-
-impl From<NoResponse> for Vec<u64> {
-    fn from(_: NoResponse) -> Self {
-        Self::new()
     }
 }
 

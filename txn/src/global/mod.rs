@@ -83,7 +83,7 @@ use triune_member::{ErrorKind, MemberClient};
 
 #[cfg(feature = "testing")]
 pub use self::coordinator::{Coordinator, Next, Now, is_for_data_group};
-pub use self::cursors::{CursorGuard, CursorQuery, CursorStep, CursorTxn, Cursors, NoResponse};
+pub use self::cursors::{CursorGuard, CursorQuery, CursorStep, CursorTxn, Cursors};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
 pub use self::voter::{ForwardedCall, Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
 

@@ -27,8 +27,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, Reply, RequestError};
 use triune_member::store::{
-    self, Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Notice, Operation, Origin, Outcome,
-    Payload, Rewound, Setup, StateError, Step, Ticket, Weight,
+    self, Body, Capabilities, CommandError, Context, Deferrable, Engine, Failure, LocalWork, Notice, Operation, Origin,
+    Outcome, Payload, Permissions, Preconditions, Properties, Rewound, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -375,9 +375,10 @@ impl Engine for SourceStore {
     type Settings = ();
     type Stored = Stored;
 
-    const TABLES: &'static [Table] = &[CURSORS, BATCHES];
-    const IN_EVERY_GROUP: bool = false;
-    const CAN_BE_ADDED: bool = true;
+    const PROPERTIES: Properties =
+        Properties { in_every_group: false, can_be_added: true, ..Properties::new(&[CURSORS, BATCHES]) };
+    const CAPABILITIES: Capabilities<Self> =
+        Capabilities::NONE.with_permissions().with_preconditions().with_local_work();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let view = rows.view()?;
@@ -402,36 +403,6 @@ impl Engine for SourceStore {
         *self = Self { sources, changed: BTreeSet::new() };
     }
 
-    /// A batch runs as the source's user. No client can send one, and the other stores check the permissions for its
-    /// effects.
-    fn may_apply(&self, _: &Account, op: &Op) -> Result<(), RequestError> {
-        if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
-    }
-
-    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
-        let cursor = self.sources.get(&op.name).map(|source| &source.cursor);
-        Ok(match (&op.change, cursor) {
-            (Some(Change::Start(_) | Change::Stop(_)), None) => op.batch == 0,
-            (Some(Change::Start(_)), Some(cursor)) => {
-                (cursor.is_resumed() || cursor.lineage == Lineage::Promoted) && cursor.batch == op.batch
-            }
-            (Some(Change::Advance(_) | Change::Stop(_)), Some(cursor)) => {
-                cursor.is_running() && cursor.batch == op.batch
-            }
-            (Some(Change::Resume(_)), Some(cursor)) => cursor.is_stopped(),
-            (Some(Change::Forget(())), Some(_)) => true,
-            _ => false,
-        })
-    }
-
-    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        if branch.is_success() && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
-            let text = format!("a cluster has at most {SOURCES_MAX} sources; delete one with `triune source forget`");
-            return Err(RequestError::Exhausted(text.into()).into());
-        }
-        Ok(())
-    }
-
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<SourceReply> {
         if branch.is_success()
             && let Some(change) = op.change
@@ -450,23 +421,6 @@ impl Engine for SourceStore {
                 self.sources.get(&name).map(|it| it.view(&position, &ids)).unwrap_or_default(),
             )),
         }))
-    }
-
-    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
-        let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
-        for (name, Source { cursor, .. }) in &mut self.sources {
-            if !is_promotion {
-                cursor.lineage = Lineage::Restored;
-                // The operator has resumed the old cluster's source, which does not let a copy take the outbox over.
-                if cursor.is_resumed() {
-                    cursor.state = CursorState::Running;
-                }
-            } else if cursor.lineage == Lineage::Own && !cursor.is_stopped() {
-                // A stopped source waits for an operator here, as it did in the old cluster.
-                cursor.lineage = Lineage::Promoted;
-            }
-            self.changed.insert((name.clone(), None));
-        }
     }
 
     fn take_rows(&mut self, _: Index, rows: &mut StoreBatch) {
@@ -491,14 +445,56 @@ impl Engine for SourceStore {
     }
 }
 
-impl LeaderState for SourceStore {
-    type Request = ();
-    type Response = bool;
+impl Permissions for SourceStore {
+    /// A batch runs as the source's user. No client can send one, and the other stores check the permissions for its
+    /// effects.
+    fn may_apply(&self, _: &Account, op: &Op) -> Result<(), RequestError> {
+        if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
+    }
 }
 
-impl From<bool> for SourceReply {
-    fn from(is_changed: bool) -> Self {
-        Self::Changed(is_changed)
+impl Preconditions for SourceStore {
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        let cursor = self.sources.get(&op.name).map(|source| &source.cursor);
+        Ok(match (&op.change, cursor) {
+            (Some(Change::Start(_) | Change::Stop(_)), None) => op.batch == 0,
+            (Some(Change::Start(_)), Some(cursor)) => {
+                (cursor.is_resumed() || cursor.lineage == Lineage::Promoted) && cursor.batch == op.batch
+            }
+            (Some(Change::Advance(_) | Change::Stop(_)), Some(cursor)) => {
+                cursor.is_running() && cursor.batch == op.batch
+            }
+            (Some(Change::Resume(_)), Some(cursor)) => cursor.is_stopped(),
+            (Some(Change::Forget(())), Some(_)) => true,
+            _ => false,
+        })
+    }
+
+    fn check(&self, _: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        if branch.is_success() && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
+            let text = format!("a cluster has at most {SOURCES_MAX} sources; delete one with `triune source forget`");
+            return Err(RequestError::Exhausted(text.into()).into());
+        }
+        Ok(())
+    }
+}
+
+impl LocalWork for SourceStore {
+    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
+        let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
+        for (name, Source { cursor, .. }) in &mut self.sources {
+            if !is_promotion {
+                cursor.lineage = Lineage::Restored;
+                // The operator has resumed the old cluster's source, which does not let a copy take the outbox over.
+                if cursor.is_resumed() {
+                    cursor.state = CursorState::Running;
+                }
+            } else if cursor.lineage == Lineage::Own && !cursor.is_stopped() {
+                // A stopped source waits for an operator here, as it did in the old cluster.
+                cursor.lineage = Lineage::Promoted;
+            }
+            self.changed.insert((name.clone(), None));
+        }
     }
 }
 

@@ -48,8 +48,9 @@ use std::sync::Arc;
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Notice, Origin, Outcome, Setup,
-    StateError, Step, Ticket,
+    Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
+    LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties, Resources,
+    Resumable, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -160,20 +161,24 @@ impl Engine for CacheStore {
     type Settings = Limits;
     type Stored = Stored;
 
-    const TABLES: &'static [Table] = &[TABLE, prepared::TABLE];
-    // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
-    const SCATTERED_TABLES: &'static [Table] = &[TABLE];
-    // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
-    const IS_LEASED: bool = true;
-
-    /// While a slot moves, views from different moments could have its keys in two groups, or in none.
-    fn backup_guard() -> Option<BackupGuard<Self>> {
-        let version = |reply: CacheReply| match reply {
-            CacheReply::Ownership(ownership) if ownership.layout.moving.is_none() => Some(ownership.layout.version),
-            _ => None,
-        };
-        Some(BackupGuard::Layout { query: Query::Ownership, version })
-    }
+    const PROPERTIES: Properties = Properties {
+        // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
+        scattered_tables: &[TABLE],
+        // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
+        is_leased: true,
+        ..Properties::new(&[TABLE, prepared::TABLE])
+    };
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
+        .with_admission()
+        .with_permissions()
+        .with_preconditions()
+        .with_resumable()
+        .with_local_work()
+        .with_persistence()
+        .with_resources()
+        .with_diagnostics()
+        .with_multi_group()
+        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
         let view = rows.view()?;
@@ -238,46 +243,6 @@ impl Engine for CacheStore {
         self.announce(cx);
     }
 
-    fn unload(&mut self) {
-        self.durable.unload();
-    }
-
-    fn set_limits(&mut self, limits: &LimitValues) {
-        self.work_max = limits.get(limits::WORK);
-        self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
-        self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
-        self.mark_bytes_max = limits.get(limits::MARK_BYTES);
-        self.durable.set_mark_limits(limits::of_marks(limits));
-    }
-
-    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
-        // The memory class needs this query, and does not depend on the corrupt data.
-        if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
-    }
-
-    /// The Redis API checks permissions itself. Only a transaction across stores names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
-        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
-        txn.denied_key(rules_of(account))
-            .map_or(Ok(()), |key| Err(RequestError::denied("run this on the cache key", key)))
-    }
-
-    fn before_entry(&mut self) {
-        self.durable.reclaim();
-    }
-
-    fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
-        let Op::Txn(txn) = op else { return Ok(true) };
-        Ok(self.durable.compares_hold(txn, origin.stamp_ms))
-    }
-
-    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        if let Op::Txn(txn) = op {
-            self.check_txn(txn, branch.is_success(), origin.stamp_ms)?;
-        }
-        Ok(())
-    }
-
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, branch: Branch) -> Outcome<CacheReply> {
         self.gate.applying(origin.command);
         let succeeded = branch.is_success();
@@ -332,24 +297,6 @@ impl Engine for CacheStore {
         Ok(self.advance(cx))
     }
 
-    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
-        self.budget = self.turn_budget;
-        let step = self.advance(cx);
-        // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
-        if let Some(work) = self.work.take() {
-            self.offloaded_size = self.size();
-            let durable = mem::take(&mut self.durable);
-            let rows = mem::take(&mut self.rows);
-            Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
-            self.has_job = true;
-        }
-        Ok(step)
-    }
-
-    fn awaits_input(&self) -> bool {
-        self.has_job
-    }
-
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<CacheReply> {
         let must_wait = match &query {
             Query::Batch { batch, .. } if self.is_vouched_for(batch) => {
@@ -367,6 +314,76 @@ impl Engine for CacheStore {
         Ok(self.answer(cx, ticket, query)?)
     }
 
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        batch.ops.extend(mem::take(&mut self.rows).ops);
+        job::take_rows(&mut self.durable, batch);
+        self.prepared.take_rows(batch);
+        // The keyspace is still lent if it had no new rows. This work then requests another flush.
+        if !self.durable.is_lent() {
+            self.background.take_rows(&self.durable, batch);
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.durable.digest() ^ self.prepared.digest()
+    }
+}
+
+impl Admission for CacheStore {
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
+        // The memory class needs this query, and does not depend on the corrupt data.
+        if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
+    }
+}
+
+impl Permissions for CacheStore {
+    /// The Redis API checks permissions itself. Only a transaction across stores names its user.
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
+        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
+        txn.denied_key(rules_of(account))
+            .map_or(Ok(()), |key| Err(RequestError::denied("run this on the cache key", key)))
+    }
+}
+
+impl Preconditions for CacheStore {
+    fn before_entry(&mut self) {
+        self.durable.reclaim();
+    }
+
+    fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
+        let Op::Txn(txn) = op else { return Ok(true) };
+        Ok(self.durable.compares_hold(txn, origin.stamp_ms))
+    }
+
+    fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
+        if let Op::Txn(txn) = op {
+            self.check_txn(txn, branch.is_success(), origin.stamp_ms)?;
+        }
+        Ok(())
+    }
+}
+
+impl Resumable for CacheStore {
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
+        self.budget = self.turn_budget;
+        let step = self.advance(cx);
+        // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
+        if let Some(work) = self.work.take() {
+            self.offloaded_size = self.size();
+            let durable = mem::take(&mut self.durable);
+            let rows = mem::take(&mut self.rows);
+            Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
+            self.has_job = true;
+        }
+        Ok(step)
+    }
+
+    fn awaits_input(&self) -> bool {
+        self.has_job
+    }
+}
+
+impl LocalWork for CacheStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.reads.retain(|(ticket, _)| !tickets.contains(ticket));
         self.background.cancel(tickets);
@@ -438,15 +455,11 @@ impl Engine for CacheStore {
         // `Nanos::ZERO` means immediately.
         (!self.reads.is_empty() && !self.durable.is_lent() || self.can_lend()).then_some(Nanos::ZERO)
     }
+}
 
-    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        batch.ops.extend(mem::take(&mut self.rows).ops);
-        job::take_rows(&mut self.durable, batch);
-        self.prepared.take_rows(batch);
-        // The keyspace is still lent if it had no new rows. This work then requests another flush.
-        if !self.durable.is_lent() {
-            self.background.take_rows(&self.durable, batch);
-        }
+impl Persistence for CacheStore {
+    fn unload(&mut self) {
+        self.durable.unload();
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
@@ -461,22 +474,15 @@ impl Engine for CacheStore {
     fn is_removing_rows(&self) -> bool {
         self.background.is_removing_rows()
     }
+}
 
-    fn digest(&self) -> u64 {
-        self.durable.digest() ^ self.prepared.digest()
-    }
-
-    fn check_invariants(&self) {
-        self.durable.keyspace().check_invariants();
-        self.prepared.check_invariants(self.durable.locked_keys());
-    }
-
-    fn has_unreplicated_data(&self) -> bool {
-        // `durable` is only a placeholder while another thread has the keyspace.
-        let Ownership { layout, owner_number, .. } = &self.announced;
-        // The first owner records the classes.
-        let classes = if *owner_number > 0 { layout.classes() } else { self.first_classes };
-        classes != Classes::ALL_DURABLE && layout.map.slots_of(self.group).count() > 0
+impl Resources for CacheStore {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.work_max = limits.get(limits::WORK);
+        self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
+        self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
+        self.mark_bytes_max = limits.get(limits::MARK_BYTES);
+        self.durable.set_mark_limits(limits::of_marks(limits));
     }
 
     /// An estimate: a key's rows are about as large as its value in memory.
@@ -486,6 +492,13 @@ impl Engine for CacheStore {
 
     fn memory_bytes(&self) -> u64 {
         self.size().bytes
+    }
+}
+
+impl Diagnostics for CacheStore {
+    fn check_invariants(&self) {
+        self.durable.keyspace().check_invariants();
+        self.prepared.check_invariants(self.durable.locked_keys());
     }
 
     fn report(&self, status: &mut Status) {
@@ -510,6 +523,17 @@ impl Engine for CacheStore {
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }
+    }
+}
+
+impl MultiGroup for CacheStore {
+    /// While a slot moves, views from different moments could have its keys in two groups, or in none.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        let version = |reply: CacheReply| match reply {
+            CacheReply::Ownership(ownership) if ownership.layout.moving.is_none() => Some(ownership.layout.version),
+            _ => None,
+        };
+        Some(BackupGuard::Layout { query: Query::Ownership, version })
     }
 }
 

@@ -371,7 +371,7 @@ impl Frontend {
         Ok(Pending { is_held, received_at: now, decided_in: caller.wait.leader_epoch.map(Epoch), ..pending })
     }
 
-    /// Reserves a fifth of the capacity for pending calls for the stores without `Engine::IS_MULTIPLEXED`. Most
+    /// Reserves a fifth of the capacity for pending calls for the stores without `Properties::is_multiplexed`. Most
     /// connections have one call at a time, but a single multiplexed one could fill the member.
     fn check_multiplexed_share(&self, call: &Call) -> Result<(), RequestError> {
         let stores = &self.config.stores;

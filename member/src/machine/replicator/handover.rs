@@ -1,6 +1,6 @@
 //! Delays a leadership transfer until the data that the leader keeps outside the log is copied to the successor.
 //!
-//! This concerns leased stores (`Engine::IS_LEASED`), as when a leader holds the cache's unreplicated
+//! This concerns leased stores (`Properties::is_leased`), as when a leader holds the cache's unreplicated
 //! databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If it would
 //! end this member's leadership of such a group, the copy comes first. That is the handover:
 //!

@@ -133,7 +133,7 @@ pub struct Header {
     pub cluster: ClusterId,
     /// The last entry of group 0's log that the rows include.
     pub index: u64,
-    /// The [revision](crate::store::Engine::revision) at `index`.
+    /// The [revision](crate::store::Revisioned::revision) at `index`.
     pub revision: i64,
     /// The number of groups that are numbered from 0. It is 1, unless the cluster has [global groups](crate::store::GlobalGroups),
     /// or was restored from a backup with those.

@@ -1,8 +1,8 @@
 //! One store in one group, without its type.
 //!
 //! A group keeps stores of different types in one list, so it calls them through the object-safe trait [`Instance`].
-//! Each method unwraps the store's own message, calls the method of `Engine` or `LeaderState` with the same name, and
-//! wraps the response again. The store's effects go into the group's [`Outbox`].
+//! Each method unwraps the store's own message, calls the method of `Engine` or of an optional trait with the same name,
+//! and wraps the response again. The store's effects go into the group's [`Outbox`].
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -10,7 +10,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
 use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::{GroupId, Nanos};
 
@@ -20,7 +19,7 @@ use crate::limits::LimitValues;
 use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Effect, Engine, Event, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest,
-    LeaderState, Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
+    Notice, Op, Origin, Outcome, Query, Reply, Setup, Step, id_of,
 };
 use crate::users::Account;
 
@@ -72,7 +71,7 @@ pub(super) struct LoadedStore<E: Engine> {
     pub(super) settings: Arc<E::Settings>,
 }
 
-impl<E: LeaderState> Loaded for LoadedStore<E> {
+impl<E: Engine> Loaded for LoadedStore<E> {
     fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>) {
         (id_of::<E>(), Box::new(E::new(self.stored, &self.settings, setup)))
     }
@@ -83,7 +82,7 @@ impl<E: LeaderState> Loaded for LoadedStore<E> {
     }
 }
 
-/// Any store. `Engine` and `LeaderState` document the methods.
+/// Any store. `Engine` and the optional traits document the methods.
 pub(super) trait Instance: Any + fmt::Debug + Send {
     fn unload(&mut self);
     fn set_limits(&mut self, limits: &LimitValues);
@@ -127,38 +126,38 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId);
 }
 
-impl<E: LeaderState> Instance for E {
+impl<E: Engine> Instance for E {
     fn unload(&mut self) {
-        Engine::unload(self);
+        (E::CAPABILITIES.unload)(self);
     }
 
     fn set_limits(&mut self, limits: &LimitValues) {
-        Engine::set_limits(self, limits);
+        (E::CAPABILITIES.set_limits)(self, limits);
     }
 
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
-        Engine::may_apply(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
+        (E::CAPABILITIES.may_apply)(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
     }
 
     fn may_read(&self, account: &Account, query: &Query) -> bool {
-        query.get::<E>().is_some_and(|query| Engine::may_read(self, account, query))
+        query.get::<E>().is_some_and(|query| (E::CAPABILITIES.may_read)(self, account, query))
     }
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
-        let step = outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
+        let step = outbox.run(|cx| (E::CAPABILITIES.apply)(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
         Ok(wrap_wanted_reply::<E>(origin, step))
     }
 
     fn before_entry(&mut self) {
-        Engine::before_entry(self);
+        (E::CAPABILITIES.before_entry)(self);
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
-        Engine::compares_hold(self, origin, op.get().expect(WRONG_TYPE))
+        (E::CAPABILITIES.compares_hold)(self, origin, op.get().expect(WRONG_TYPE))
     }
 
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        Engine::check(self, origin, op.get().expect(WRONG_TYPE), branch)
+        (E::CAPABILITIES.check)(self, origin, op.get().expect(WRONG_TYPE), branch)
     }
 
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
@@ -167,11 +166,11 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::resume(self, cx)).map(wrap_reply::<E>)
+        outbox.run(|cx| (E::CAPABILITIES.resume)(self, cx)).map(wrap_reply::<E>)
     }
 
     fn awaits_input(&self) -> bool {
-        Engine::awaits_input(self)
+        (E::CAPABILITIES.awaits_input)(self)
     }
 
     fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply> {
@@ -180,26 +179,26 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        Engine::cancel(self, tickets);
+        (E::CAPABILITIES.cancel)(self, tickets);
     }
 
     fn input(&mut self, outbox: &mut Outbox, input: Input) {
         if let Some(input) = input.take::<E>() {
-            outbox.run(|cx| Engine::input(self, cx, input));
+            outbox.run(|cx| (E::CAPABILITIES.input)(self, cx, input));
         }
     }
 
     fn notice(&mut self, outbox: &mut Outbox, notice: Notice) {
-        outbox.run(|cx| Engine::notice(self, cx, notice));
+        outbox.run(|cx| (E::CAPABILITIES.notice)(self, cx, notice));
     }
 
     fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
-        outbox.run(|cx| Engine::turn(self, cx))
+        outbox.run(|cx| (E::CAPABILITIES.turn)(self, cx))
     }
 
     fn next_deadline(&self, leads: bool) -> Option<Nanos> {
-        let turn = self.next_turn();
-        let tick = if leads { self.next_tick() } else { None };
+        let turn = (E::CAPABILITIES.next_turn)(self);
+        let tick = if leads { (E::CAPABILITIES.next_tick)(self) } else { None };
         turn.into_iter().chain(tick).min()
     }
 
@@ -208,7 +207,7 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn rows_done(&mut self, outbox: &mut Outbox, outcome: FlushOutcome) {
-        outbox.run(|cx| Engine::rows_done(self, cx, outcome));
+        outbox.run(|cx| (E::CAPABILITIES.rows_done)(self, cx, outcome));
     }
 
     fn digest(&self) -> u64 {
@@ -216,11 +215,11 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn check_invariants(&self) {
-        Engine::check_invariants(self);
+        (E::CAPABILITIES.check_invariants)(self);
     }
 
     fn report(&self, status: &mut Status) {
-        Engine::report(self, status);
+        (E::CAPABILITIES.report)(self, status);
     }
 
     fn has_unreplicated_data(&self) -> bool {
@@ -228,66 +227,61 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn revision(&self) -> i64 {
-        Engine::revision(self)
+        (E::CAPABILITIES.revision)(self)
     }
 
     fn quota_bytes(&self) -> u64 {
-        Engine::quota_bytes(self)
+        (E::CAPABILITIES.quota_bytes)(self)
     }
 
     fn stored_bytes(&self) -> u64 {
-        Engine::stored_bytes(self)
+        (E::CAPABILITIES.stored_bytes)(self)
     }
 
     fn memory_bytes(&self) -> u64 {
-        Engine::memory_bytes(self)
+        (E::CAPABILITIES.memory_bytes)(self)
     }
 
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
-        Engine::on_gossip(self, group, gossip);
+        (E::CAPABILITIES.on_gossip)(self, group, gossip);
     }
 
     fn can_defer_flush(&self) -> bool {
-        Engine::can_defer_flush(self)
+        (E::CAPABILITIES.can_defer_flush)(self)
     }
 
     fn flush_overhead(&self) -> Option<usize> {
-        Engine::flush_overhead(self)
+        (E::CAPABILITIES.flush_overhead)(self)
     }
 
     fn is_removing_rows(&self) -> bool {
-        Engine::is_removing_rows(self)
+        (E::CAPABILITIES.is_removing_rows)(self)
     }
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch) {
-        outbox.run(|cx| LeaderState::begin(self, cx, epoch));
+        outbox.run(|cx| (E::CAPABILITIES.begin)(self, cx, epoch));
     }
 
     fn end(&mut self, outbox: &mut Outbox) {
-        outbox.run(|cx| LeaderState::end(self, cx));
+        outbox.run(|cx| (E::CAPABILITIES.end)(self, cx));
     }
 
     fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes> {
-        // A leader request that does not decode may come from a newer version, which a later leader has.
-        let Some(request) = request.get::<E>() else { return LeaderReply::Retry };
-        match outbox.run(|cx| LeaderState::request(self, cx, request)) {
-            LeaderReply::Now(response) => LeaderReply::Now(response.encode_to_vec().into()),
-            LeaderReply::Retry => LeaderReply::Retry,
-        }
+        outbox.run(|cx| (E::CAPABILITIES.request)(self, cx, request))
     }
 
     fn tick(&mut self, outbox: &mut Outbox) {
-        if self.next_tick().is_some_and(|due| due <= outbox.now) {
-            outbox.run(|cx| LeaderState::tick(self, cx));
+        if (E::CAPABILITIES.next_tick)(self).is_some_and(|due| due <= outbox.now) {
+            outbox.run(|cx| (E::CAPABILITIES.tick)(self, cx));
         }
     }
 
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
-        outbox.run(|cx| LeaderState::prepare(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
+        outbox.run(|cx| (E::CAPABILITIES.prepare)(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
     }
 
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId) {
-        outbox.run(|cx| LeaderState::conclude(self, cx, id));
+        outbox.run(|cx| (E::CAPABILITIES.conclude)(self, cx, id));
     }
 }
 

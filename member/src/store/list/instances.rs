@@ -1,7 +1,7 @@
 //! The stores of one group, as the group calls them.
 //!
 //! A call with a message, such as `apply` or `read`, goes to the store that the message names. Any other goes to all
-//! stores in the order of their IDs. `Engine` and `LeaderState` document the methods under the same names.
+//! stores in the order of their IDs. `Engine` and the optional traits document the methods under the same names.
 //!
 //! A store does no I/O. Its effects go into the `Outbox`, which the group executes afterwards.
 //!

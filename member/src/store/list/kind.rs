@@ -10,8 +10,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
-use triune_storage::{Disk, OrderedStore, StateFile, StoreError, StoreView, Table};
+use triune_storage::{Disk, OrderedStore, StateFile, StoreError, StoreView};
 use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Loaded, LoadedStore, Outbox};
@@ -21,7 +20,7 @@ use crate::format::command::{CommandError, Payload};
 use crate::ids::FIRST_GROUP;
 use crate::random::Rng;
 use crate::store::{
-    BackupGuard, Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, RestoredGroup, id_of,
+    BackupGuard, Context, Engine, Groups, Op, Operation, Properties, Query, Reply, RestoredGroup, id_of,
 };
 
 /// The constants of an `Engine`.
@@ -31,26 +30,18 @@ pub(super) struct Constants {
     pub(super) type_id: TypeId,
     pub(super) id: u32,
     pub(super) numbers: RangeInclusive<u32>,
-    pub(super) tables: &'static [Table],
-    pub(super) scattered_tables: &'static [Table],
-    pub(super) file_tables: &'static [Table],
-    pub(super) in_every_group: bool,
-    pub(super) wait_max: Nanos,
-    pub(super) write_bytes_min: usize,
-    pub(super) is_multiplexed: bool,
-    pub(super) can_be_added: bool,
-    pub(super) is_leased: bool,
+    pub(super) properties: Properties,
     pub(super) needs_prepare: bool,
 }
 
 impl Constants {
     /// Whether the group has this store. Group 0 has every store.
     pub(super) fn is_in(&self, group: GroupId) -> bool {
-        self.in_every_group || group == FIRST_GROUP
+        self.properties.in_every_group || group == FIRST_GROUP
     }
 }
 
-/// The functions of `Engine` that have no `self`, for any store.
+/// The functions of any store that have no `self`.
 pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn constants(&self) -> &Constants;
     fn open_file(
@@ -75,34 +66,26 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
 
 /// The [`Kind`] of the store `E`.
 #[derive(Debug)]
-pub(super) struct Typed<E: LeaderState> {
+pub(super) struct Typed<E: Engine> {
     constants: Constants,
     settings: Arc<E::Settings>,
 }
 
-impl<E: LeaderState> Typed<E> {
+impl<E: Engine> Typed<E> {
     pub(super) fn new(settings: E::Settings) -> Self {
         let constants = Constants {
             name: type_name::<E>(),
             type_id: TypeId::of::<E>(),
             id: id_of::<E>(),
             numbers: E::Op::NUMBERS,
-            tables: E::TABLES,
-            scattered_tables: E::SCATTERED_TABLES,
-            file_tables: E::FILE_TABLES,
-            in_every_group: E::IN_EVERY_GROUP,
-            wait_max: E::WAIT_MAX,
-            write_bytes_min: E::WRITE_BYTES_MIN,
-            is_multiplexed: E::IS_MULTIPLEXED,
-            can_be_added: E::CAN_BE_ADDED,
-            is_leased: E::IS_LEASED,
+            properties: E::PROPERTIES,
             needs_prepare: E::Op::NEEDS_PREPARE,
         };
         Self { constants, settings: Arc::new(settings) }
     }
 }
 
-impl<E: LeaderState> Kind for Typed<E> {
+impl<E: Engine> Kind for Typed<E> {
     fn constants(&self) -> &Constants {
         &self.constants
     }
@@ -113,7 +96,7 @@ impl<E: LeaderState> Kind for Typed<E> {
         rows: &Arc<dyn OrderedStore>,
         disk: &Arc<dyn Disk>,
     ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
-        E::open_file(group, rows, disk)
+        (E::CAPABILITIES.open_file)(group, rows, disk)
     }
 
     fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError> {
@@ -121,11 +104,11 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 
     fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), RequestError> {
-        E::admit(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
+        (E::CAPABILITIES.admit)(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
     }
 
     fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), RequestError> {
-        E::admit_query(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
+        (E::CAPABILITIES.admit_query)(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
     }
 
     fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError> {
@@ -133,37 +116,37 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 
     fn decode_response(&self, response: Bytes) -> Option<Reply> {
-        Some(Reply::of(Into::<E::Reply>::into(E::Response::decode(response).ok()?)))
+        (E::CAPABILITIES.decode_response)(response).map(Reply::of)
     }
 
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool {
-        E::is_full(groups.filter_map(Stores::get))
+        (E::CAPABILITIES.is_full)(groups)
     }
 
     fn coordinate(&self, groups: &mut dyn AllGroups) {
-        E::coordinate(&mut GroupsOf(groups, PhantomData));
+        (E::CAPABILITIES.coordinate)(groups);
     }
 
     fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
-        E::stored_revision(rows)
+        (E::CAPABILITIES.stored_revision)(rows)
     }
 
     fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
-        E::convert_global_groups(groups)
+        (E::CAPABILITIES.convert_global_groups)(groups)
     }
 
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)> {
-        let BackupGuard::Freeze { op, success } = E::backup_guard()? else { return None };
+        let BackupGuard::Freeze { op, success } = (E::CAPABILITIES.backup_guard)()? else { return None };
         Some((Op::from(op(id, ms)), Reply::of(success)))
     }
 
     fn layout_query(&self) -> Option<Query> {
-        let BackupGuard::Layout { query, .. } = E::backup_guard()? else { return None };
+        let BackupGuard::Layout { query, .. } = (E::CAPABILITIES.backup_guard)()? else { return None };
         Some(Query::new::<E>(query))
     }
 
     fn layout_version(&self, reply: Reply) -> Option<u64> {
-        let BackupGuard::Layout { version, .. } = E::backup_guard()? else { return None };
+        let BackupGuard::Layout { version, .. } = (E::CAPABILITIES.backup_guard)()? else { return None };
         version(reply.downcast::<E::Reply>()?)
     }
 }
@@ -187,9 +170,15 @@ pub(crate) trait AllGroups {
 }
 
 /// Gives the store `E` its typed view of [`AllGroups`].
-struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
+pub(crate) struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
 
-impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
+impl<'a, E> GroupsOf<'a, E> {
+    pub(crate) fn new(groups: &'a mut dyn AllGroups) -> Self {
+        Self(groups, PhantomData)
+    }
+}
+
+impl<E: Engine> Groups<E> for GroupsOf<'_, E> {
     fn now(&self) -> Nanos {
         self.0.now()
     }

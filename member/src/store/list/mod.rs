@@ -18,7 +18,7 @@ use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::instance::Outbox;
 pub(crate) use self::instances::Stores;
-pub(crate) use self::kind::AllGroups;
+pub(crate) use self::kind::{AllGroups, GroupsOf};
 use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::error::{RequestError, StateError};
@@ -28,7 +28,7 @@ use crate::format::command::{
 };
 use crate::format::shared::GENERATION_TABLE;
 use crate::random::Rng;
-use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply, RestoredGroup};
+use crate::store::{Engine, LeaderRequest, Op, Ops, Query, Reply, RestoredGroup};
 use crate::users::Principal;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.
@@ -58,12 +58,12 @@ impl StoreList {
     /// # Panics
     /// If it uses a table or an operation number of another store, or of the member itself.
     #[must_use]
-    pub fn with<E: LeaderState>(self, settings: E::Settings) -> Self {
+    pub fn with<E: Engine>(self, settings: E::Settings) -> Self {
         self.try_with::<E>(settings).expect("each store has its own tables and operation numbers")
     }
 
     /// Like [`Self::with`], but returns a description of the clash.
-    pub(crate) fn try_with<E: LeaderState>(&self, settings: E::Settings) -> Result<Self, String> {
+    pub(crate) fn try_with<E: Engine>(&self, settings: E::Settings) -> Result<Self, String> {
         let mut kinds = self.0.to_vec();
         kinds.push(Arc::new(Typed::<E>::new(settings)));
         kinds.sort_by_key(|kind| kind.constants().id);
@@ -71,10 +71,8 @@ impl StoreList {
         // In an entry, the field numbers below 16 are not operations.
         let mut numbers = BTreeMap::from_iter((0..16).chain(MEMBER_NUMBERS).map(|number| (number, "the member")));
 
-        for Constants { name, tables: own, file_tables, numbers: range, .. } in
-            kinds.iter().map(|kind| kind.constants())
-        {
-            for table in own.iter().chain(*file_tables) {
+        for Constants { name, properties, numbers: range, .. } in kinds.iter().map(|kind| kind.constants()) {
+            for table in properties.tables.iter().chain(properties.file_tables) {
                 if let Some(owner) = tables.insert(table.0, *name) {
                     return Err(format!("table {} of {name} is taken by {owner}", table.0));
                 }
@@ -90,22 +88,30 @@ impl StoreList {
 
     /// Returns every table that can hold a part of a group's state.
     pub fn state_tables(&self) -> BTreeSet<Table> {
-        self.constants().flat_map(|constants| constants.tables).copied().chain([META_TABLE, SESSION_TABLE]).collect()
+        self.constants()
+            .flat_map(|constants| constants.properties.tables)
+            .copied()
+            .chain([META_TABLE, SESSION_TABLE])
+            .collect()
     }
 
     /// Whether the store `E` was added. Another store with the same numbers does not count.
-    pub fn contains<E: LeaderState>(&self) -> bool {
+    pub fn contains<E: Engine>(&self) -> bool {
         self.constants().any(|constants| constants.type_id == TypeId::of::<E>())
     }
 
     /// Like [`Self::state_tables`], with those that a state file keeps for itself.
     pub fn all_tables(&self) -> BTreeSet<Table> {
-        self.constants().flat_map(|constants| constants.file_tables).copied().chain(self.state_tables()).collect()
+        self.constants()
+            .flat_map(|constants| constants.properties.file_tables)
+            .copied()
+            .chain(self.state_tables())
+            .collect()
     }
 
-    /// Returns the stores' [`Engine::SCATTERED_TABLES`](crate::store::Engine::SCATTERED_TABLES).
+    /// Returns the stores' [scattered tables](crate::store::Properties::scattered_tables).
     pub fn scattered_tables(&self) -> BTreeSet<Table> {
-        self.constants().flat_map(|constants| constants.scattered_tables).copied().collect()
+        self.constants().flat_map(|constants| constants.properties.scattered_tables).copied().collect()
     }
 
     /// Wraps a group's rows in the state file that the stores need, and cleans that up after a crash.
@@ -126,7 +132,7 @@ impl StoreList {
     /// Lists the IDs of the stores that all members must have from bootstrap on. It leaves out those that can be added
     /// later.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.constants().filter(|constants| !constants.can_be_added).map(|constants| constants.id).collect()
+        self.constants().filter(|constants| !constants.properties.can_be_added).map(|constants| constants.id).collect()
     }
 
     /// Fails unless the member has the store with this ID.
@@ -134,36 +140,36 @@ impl StoreList {
         self.kind(store).map(drop)
     }
 
-    /// Whether leaders keep data of some store outside the log.
+    /// Whether some store serves clients under the leader's lease.
     pub(crate) fn is_leased(&self) -> bool {
-        self.constants().any(|constants| constants.is_leased)
+        self.constants().any(|constants| constants.properties.is_leased)
     }
 
     /// Whether one connection to this store can make any number of concurrent calls.
     pub(crate) fn is_multiplexed(&self, store: u32) -> bool {
-        self.kind(store).is_ok_and(|kind| kind.constants().is_multiplexed)
+        self.kind(store).is_ok_and(|kind| kind.constants().properties.is_multiplexed)
     }
 
-    /// The shortest `Engine::WAIT_MAX` of these stores.
+    /// The shortest `Properties::wait_max` of these stores.
     pub(crate) fn wait_max(&self, stores: impl IntoIterator<Item = u32>) -> Nanos {
         stores
             .into_iter()
             .flat_map(|store| self.kind(store))
-            .map(|it| it.constants().wait_max)
+            .map(|it| it.constants().properties.wait_max)
             .fold(Nanos::MAX, Nanos::min)
     }
 
-    /// The smallest `Engine::WRITE_BYTES_MIN` of these stores.
+    /// The smallest `Properties::write_bytes_min` of these stores.
     pub(crate) fn write_bytes_min(&self, stores: impl IntoIterator<Item = u32>) -> usize {
         stores
             .into_iter()
             .flat_map(|store| self.kind(store))
-            .map(|it| it.constants().write_bytes_min)
+            .map(|it| it.constants().properties.write_bytes_min)
             .min()
             .unwrap_or(0)
     }
 
-    /// Lets each store validate and complete its operation. See `Engine::admit`.
+    /// Lets each store validate and complete its operation. See `Admission::admit`.
     pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), RequestError> {
         let ops = match ops {
             Ops::One(op) => std::slice::from_mut(op),
@@ -235,13 +241,13 @@ impl StoreList {
         self.kind(request.store)?.decode_response(response).ok_or(RequestError::Unknown)
     }
 
-    /// Whether a store has reached its own size limit over these groups, according to `Engine::is_full`.
+    /// Whether a store has reached its own size limit over these groups, according to `Resources::is_full`.
     pub(crate) fn is_any_full<'a>(&self, groups: &(impl Iterator<Item = &'a Stores> + Clone)) -> bool {
         self.0.iter().any(|kind| kind.is_full(&mut groups.clone()))
     }
 
     pub(crate) fn can_use_data_groups(&self) -> bool {
-        self.constants().any(|constants| constants.in_every_group)
+        self.constants().any(|constants| constants.properties.in_every_group)
     }
 
     pub(crate) fn coordinate(&self, groups: &mut dyn AllGroups) {
@@ -255,7 +261,7 @@ impl StoreList {
         self.0.iter().map(|kind| kind.stored_revision(rows)).sum()
     }
 
-    /// See `Engine::convert_global_groups`.
+    /// See `MultiGroup::convert_global_groups`.
     pub(crate) fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
         for kind in self.0.iter() {
             kind.convert_global_groups(groups)?;

@@ -20,7 +20,10 @@ use super::op::{PlainOp, PlainWrite};
 use super::rows::{Changes, Rows};
 use crate::error::{RequestError, StateError, Veto};
 use crate::ids::Ticket;
-use crate::store::engine::{Branch, Context, Deferrable, Engine, Failure, LeaderState, Origin, Outcome, Setup, Step};
+use crate::store::{
+    Branch, Capabilities, Context, Deferrable, Engine, Failure, Origin, Outcome, Permissions, Preconditions,
+    Properties, Setup, Step,
+};
 use crate::users::Account;
 
 /// The [`Engine`] of the plain store `S`. Name it only for a list of stores, or for the conformance suite.
@@ -81,7 +84,8 @@ impl<S: PlainStore> Engine for Plain<S> {
     type Settings = ();
     type Stored = Rows;
 
-    const TABLES: &'static [Table] = &[Self::TABLE];
+    const PROPERTIES: Properties = Properties::new(&[Self::TABLE]);
+    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE.with_permissions().with_preconditions();
 
     fn load(file: &Arc<dyn OrderedStore>) -> Result<Rows, StateError> {
         let mut rows = Rows::default();
@@ -99,25 +103,6 @@ impl<S: PlainStore> Engine for Plain<S> {
     fn install(&mut self, _: &mut Context<Self>, rows: Rows) {
         *self.rows.get_mut() = rows;
         self.unflushed.clear();
-    }
-
-    fn may_apply(&self, account: &Account, op: &PlainOp<S>) -> Result<(), RequestError> {
-        let is_allowed = Self::catch_panic(|| op.all().all(|op| S::may_write(account, op)))?;
-        if is_allowed { Ok(()) } else { Err(RequestError::denied("write to the store", type_name::<S>().as_bytes())) }
-    }
-
-    fn may_read(&self, account: &Account, query: &S::Query) -> bool {
-        Self::catch_panic(|| S::may_read(account, query)).unwrap_or(false)
-    }
-
-    fn check(&self, _: &Origin, op: &PlainOp<S>, branch: Branch) -> Result<(), Failure> {
-        let writes = if branch.is_success() { &op.success } else { &op.failure };
-        let mut rows = self.rows.borrow_mut();
-        let result = Self::catch_panic(|| Self::run(&mut rows, writes));
-        let changes = rows.roll_back();
-        let replies = result?.map_err(Self::veto)?;
-        self.staged.set(Some(Staged { changes, replies }));
-        Ok(())
     }
 
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: PlainOp<S>, _: Branch) -> Outcome<Self::Reply> {
@@ -145,9 +130,27 @@ impl<S: PlainStore> Engine for Plain<S> {
     }
 }
 
-impl<S: PlainStore> LeaderState for Plain<S> {
-    type Request = ();
-    type Response = ();
+impl<S: PlainStore> Permissions for Plain<S> {
+    fn may_apply(&self, account: &Account, op: &PlainOp<S>) -> Result<(), RequestError> {
+        let is_allowed = Self::catch_panic(|| op.all().all(|op| S::may_write(account, op)))?;
+        if is_allowed { Ok(()) } else { Err(RequestError::denied("write to the store", type_name::<S>().as_bytes())) }
+    }
+
+    fn may_read(&self, account: &Account, query: &S::Query) -> bool {
+        Self::catch_panic(|| S::may_read(account, query)).unwrap_or(false)
+    }
+}
+
+impl<S: PlainStore> Preconditions for Plain<S> {
+    fn check(&self, _: &Origin, op: &PlainOp<S>, branch: Branch) -> Result<(), Failure> {
+        let writes = if branch.is_success() { &op.success } else { &op.failure };
+        let mut rows = self.rows.borrow_mut();
+        let result = Self::catch_panic(|| Self::run(&mut rows, writes));
+        let changes = rows.roll_back();
+        let replies = result?.map_err(Self::veto)?;
+        self.staged.set(Some(Staged { changes, replies }));
+        Ok(())
+    }
 }
 
 impl<S: PlainStore> fmt::Debug for Plain<S> {
@@ -163,12 +166,5 @@ impl<A> PlainReply<A> {
     /// If this is the response to a branch without writes.
     pub fn into_last(mut self) -> A {
         self.0.pop().expect("each read and each write has a result")
-    }
-}
-
-/// [`LeaderState::Response`] requires this conversion. A plain store's leader gets no requests.
-impl<A> From<()> for PlainReply<A> {
-    fn from((): ()) -> Self {
-        Self(Vec::new())
     }
 }

@@ -93,7 +93,7 @@ pub use protocol::Protocol;
 pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSystem, Quorums, Zone};
 pub use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, StreamBatch};
 pub use types::{
-    AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LeaseNeed, Proposal, ProposalId,
+    AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LEASE_RENEWED_FOR, Proposal, ProposalId,
     ProposeError, ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotDescriptor,
     SnapshotEvent, SnapshotMeta, SnapshotOp, View, Wake,
 };

@@ -210,28 +210,19 @@ pub enum Input<M> {
     /// The process of this peer seems to be gone. If it leads, its followers elect another without waiting for a
     /// timeout. A false hint shortens no lease, and deposes no leader that a quorum still hears from.
     CrashHint(NodeId),
-    /// The application needs [`View::lease`]. A replica that does not lead ignores it.
-    Lease(LeaseNeed),
+    /// The application needs [`View::lease`] for the next [`LEASE_RENEWED_FOR`]. A replica that does not lead ignores it.
+    ///
+    /// The lease is shorter than a heartbeat interval, and extra heartbeats renew it. So it hardly delays the election
+    /// after a crash, but a short stall of the followers interrupts it.
+    Lease,
     /// A monitored node went silent or returned. Harmless if the replica is awake.
     Wake(Wake),
     /// A write failed. The replica stops permanently.
     IoFailed,
 }
 
-/// Which lease the application needs. After a crash of the leader, the election waits until the lease has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseNeed {
-    /// A lease of less than one heartbeat interval, which extra heartbeats renew for [`LeaseNeed::BRIEF_FOR`]. It
-    /// hardly delays an election, but a short stall of the followers interrupts it.
-    Brief,
-    /// A lease of two and a half heartbeat intervals, for the rest of this leader's epoch.
-    Continuous,
-}
-
-impl LeaseNeed {
-    /// How long one request for a brief lease counts. Repeat it earlier to keep the lease.
-    pub const BRIEF_FOR: Nanos = Nanos::from_millis(500);
-}
+/// How long a leader renews its lease after an [`Input::Lease`]. Repeat the input earlier to keep the lease.
+pub const LEASE_RENEWED_FOR: Nanos = Nanos::from_millis(500);
 
 /// Why a quiescent replica should wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

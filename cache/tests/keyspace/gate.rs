@@ -7,7 +7,10 @@ use triune_cache::testing::{Draft, Interruption};
 use triune_cache::txn::Txn;
 use triune_cache::{Batch, End};
 use triune_member::api::CommandId;
-use triune_member::store::{Context, Effect, Engine as _, Job, LeaderState as _, Origin, Setup, Step, Ticket};
+use triune_member::store::{
+    Context, Effect, Engine as _, Job, LeaderState as _, LocalWork as _, Origin, Preconditions as _, Setup, Step,
+    Ticket,
+};
 use triune_storage::{Epoch, Index, MemStore, OrderedStore, StoreBatch};
 use triune_transport::{GroupId, Nanos};
 

@@ -10,7 +10,6 @@ use triune_cache::testing::server::{
     Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Reading, Server,
     Settings,
 };
-use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(crate) const FIRST_GROUP: GroupId = GroupId(0);
@@ -33,7 +32,7 @@ pub(crate) struct Node {
     pub(crate) server: Server,
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
-    pub(crate) lease_requests: Vec<LeaseNeed>,
+    pub(crate) lease_requests: usize,
     auditor: Auditor,
 }
 
@@ -87,7 +86,7 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
-        Self { server, clock, isolated: false, lease_requests: Vec::new(), auditor: Auditor::default() }
+        Self { server, clock, isolated: false, lease_requests: 0, auditor: Auditor::default() }
     }
 }
 
@@ -210,7 +209,7 @@ impl Cluster {
                 }
                 Effect::Wake(_) => {}
                 // The tests grant and revoke the leases themselves.
-                Effect::Lease(_, kind) => self.nodes[index].lease_requests.push(kind),
+                Effect::Lease(_) => self.nodes[index].lease_requests += 1,
                 // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
                 Effect::Durable(call, _, DurableRequest::InTerm(_, request))
                     if matches!(*request, DurableRequest::Step(Step::RegisterOwner(_))) =>

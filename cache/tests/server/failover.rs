@@ -4,7 +4,6 @@ use triune_cache::partition::{Layout, Ownership};
 use triune_cache::testing::server::{DurableResult, Effect, Input};
 use triune_cache::txn::{Step, Txn, TxnId};
 use triune_cache::{Classes, End, Mode, Replies};
-use triune_member::api::LeaseNeed;
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST_GROUP, id};
@@ -117,11 +116,6 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
 }
 
 #[test]
-fn an_owner_with_memory_databases_requests_a_term_lease_before_any_use() {
-    assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseNeed::Continuous]);
-}
-
-#[test]
 fn an_owner_without_memory_databases_requests_a_lease_only_to_publish() {
     let mut cluster = Cluster::new();
     let layout = Layout::default().with_classes(Classes::ALL_DURABLE);
@@ -129,10 +123,10 @@ fn an_owner_without_memory_databases_requests_a_lease_only_to_publish() {
     (0..3).for_each(|member| cluster.step(member, Input::Ownership(FIRST_GROUP, Box::new(ownership.clone()))));
     cluster.elect(1);
     cluster.advance(1000);
-    assert_eq!(cluster.nodes[1].lease_requests, []);
+    assert_eq!(cluster.nodes[1].lease_requests, 0);
     let conn = cluster.connect(2);
     cluster.check(conn, "PUBLISH channel message", ":0");
-    assert_eq!(cluster.nodes[1].lease_requests, [LeaseNeed::Brief]);
+    assert_eq!(cluster.nodes[1].lease_requests, 1);
 }
 
 #[test]

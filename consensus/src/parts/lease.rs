@@ -7,15 +7,15 @@
 //! | the lease is needed | renewed every | length, by default |
 //! |--|--|--|
 //! | not at all | | 0 |
-//! | for lease reads, or as [`LeaseNeed::Continuous`] | heartbeat interval | 250 ms and a round trip |
-//! | as [`LeaseNeed::Brief`] | third of that interval | 83 ms and a round trip |
+//! | for lease reads | heartbeat interval | 250 ms and a round trip |
+//! | briefly, after an [`Input::Lease`](crate::Input::Lease) | third of that interval | 83 ms and a round trip |
 //!
 //! Safety does not depend on this file. A lease is computed from what the followers have granted (see `reads`).
 
 use triune_transport::Nanos;
 
 use super::Progress;
-use crate::{Config, LeaseNeed, ReadMode};
+use crate::{Config, LEASE_RENEWED_FOR, ReadMode};
 
 /// The number of rounds in a heartbeat interval while a brief lease is needed.
 const BRIEF_ROUNDS: u64 = 3;
@@ -23,7 +23,6 @@ const BRIEF_ROUNDS: u64 = 3;
 /// The lease that the application has requested from one leader with [`Input::Lease`](crate::Input::Lease).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseDemand {
-    is_standing: bool,
     /// A brief lease is renewed until this time.
     brief_until: Nanos,
 }
@@ -31,12 +30,9 @@ pub(crate) struct LeaseDemand {
 impl LeaseDemand {
     /// Records a request. Returns whether the heartbeats so far have requested less, so that a round is due
     /// immediately.
-    pub(crate) fn add(&mut self, need: LeaseNeed, now: Nanos, cfg: &Config) -> bool {
+    pub(crate) fn add(&mut self, now: Nanos, cfg: &Config) -> bool {
         let before = self.renewal_interval(now, cfg);
-        match need {
-            LeaseNeed::Continuous => self.is_standing = true,
-            LeaseNeed::Brief => self.brief_until = now.after(LeaseNeed::BRIEF_FOR),
-        }
+        self.brief_until = now.after(LEASE_RENEWED_FOR);
         self.renewal_interval(now, cfg) != before
     }
 
@@ -58,7 +54,7 @@ impl LeaseDemand {
 
     /// The time between two rounds that renew the lease. `None` if no lease is needed.
     fn renewal_interval(&self, now: Nanos, cfg: &Config) -> Option<Nanos> {
-        if self.is_standing || cfg.read == ReadMode::Lease {
+        if cfg.read == ReadMode::Lease {
             return Some(cfg.heartbeat);
         }
         self.needs_brief(now).then_some(Nanos(cfg.heartbeat.0 / BRIEF_ROUNDS))

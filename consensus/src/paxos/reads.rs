@@ -9,7 +9,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
 use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, lease_until};
-use crate::{Effects, LeaseNeed, ReadMode, Role};
+use crate::{Effects, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
     fn request(ctx: RoundId) -> Self {
@@ -62,9 +62,9 @@ impl Paxos {
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
     }
 
-    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn on_lease_request(&mut self, out: &mut Effects<PaxosMsg>) {
         let Some(lead) = self.lead.as_mut() else { return };
-        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
         if is_round_due {
             self.broadcast_heartbeat(out);
         }

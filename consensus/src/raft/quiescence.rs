@@ -103,7 +103,7 @@ impl Raft {
             None => self.leader == Some(*node),
         };
         let wakes = match input {
-            Input::Propose(_) | Input::Admin { .. } | Input::Lease(_) => leads,
+            Input::Propose(_) | Input::Admin { .. } | Input::Lease => leads,
             Input::Read(_) => true,
             Input::Message { .. } | Input::Link { .. } | Input::Wake(_)
                 if leads && has_bug!(self.cfg, QuiescentLeaderIgnoresPeers) =>

@@ -8,7 +8,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
 use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, lease_until};
-use crate::{Effect, Effects, LeaseNeed, ReadError, ReadId, ReadMode, Role};
+use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
     fn request(ctx: RoundId) -> Self {
@@ -72,10 +72,10 @@ impl Raft {
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
     }
 
-    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<RaftMsg>) {
+    pub(super) fn on_lease_request(&mut self, out: &mut Effects<RaftMsg>) {
         self.record_activity();
         let Some(lead) = self.lead.as_mut() else { return };
-        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
         if is_round_due {
             self.broadcast_heartbeat(out);
         }

@@ -10,7 +10,7 @@ use triune_transport::NodeId;
 use super::setup::one_of;
 use super::{Call, KEYS, PendingRead, Simulation, put};
 use crate::invariants::{Cluster, Subject};
-use crate::{AdminId, AdminOp, ConfigChange, Input, LeaseNeed, Proposal, ProposalId, QuorumSystem, ReadId, Role};
+use crate::{AdminId, AdminOp, ConfigChange, Input, Proposal, ProposalId, QuorumSystem, ReadId, Role};
 
 impl<S: Subject> Simulation<S> {
     /// Sends one random request to the cluster.
@@ -69,11 +69,9 @@ impl<S: Subject> Simulation<S> {
         self.step(node, Input::Propose(proposals));
     }
 
-    /// A continuous lease hides the brief ones for the rest of the epoch, so it is rare.
     fn request_lease(&mut self, node: NodeId) {
-        let need = if self.rng.below(8) == 0 { LeaseNeed::Continuous } else { LeaseNeed::Brief };
         self.counters.hit("leases requested");
-        self.step(node, Input::Lease(need));
+        self.step(node, Input::Lease);
     }
 
     fn read(&mut self, node: NodeId) {

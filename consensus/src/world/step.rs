@@ -275,7 +275,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
         Input::Snapshot(_) => "snapshot",
         Input::Link { .. } => "link",
         Input::CrashHint(_) => "hint",
-        Input::Lease(_) => "lease",
+        Input::Lease => "lease",
         Input::Wake(_) => "wake",
         Input::IoFailed => "failed",
     }

@@ -85,9 +85,8 @@ pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static
         Input::Entries { req, entries } => (None, format!("{req:?}: {} entries", entries.as_ref().map_or(0, Vec::len))),
         Input::Snapshot(event) => (None, snapshot(event)),
         Input::CrashHint(peer) => (Some(*peer), "seems to have crashed".to_owned()),
-        Input::Lease(need) => (None, format!("{need:?}")),
         Input::Wake(wake) => (None, format!("{wake:?}")),
-        Input::Timeout | Input::IoFailed => (None, String::new()),
+        Input::Lease | Input::Timeout | Input::IoFailed => (None, String::new()),
     };
     TraceEvent { at, node: Some(node), kind, peer, detail }
 }

@@ -259,7 +259,7 @@ impl Protocol for Zab {
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
             Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
             Input::CrashHint(peer) => self.on_crash_hint(peer),
-            Input::Lease(need) => self.on_lease_need(need, out),
+            Input::Lease => self.on_lease_request(out),
             // Zab replicas never quiesce.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),

@@ -14,7 +14,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
 use crate::parts::{Audience, ReadMsg, ReadRole, Reads, SendContext, ServesReads, lease_until};
-use crate::{Effects, LeaseNeed, ReadMode, Role, RoundId};
+use crate::{Effects, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
     fn request(ctx: RoundId) -> Self {
@@ -73,9 +73,9 @@ impl Zab {
         leases.min()?
     }
 
-    pub(super) fn on_lease_need(&mut self, need: LeaseNeed, out: &mut Effects<ZabMsg>) {
+    pub(super) fn on_lease_request(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_mut().filter(|_| self.role == Role::Leader) else { return };
-        let is_round_due = lead.lease_demand.add(need, self.now, &self.cfg);
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
         if is_round_due {
             self.broadcast_ping(out);
         }

@@ -4,7 +4,7 @@
 #![cfg(feature = "check")]
 
 use triune_consensus::invariants::Subject;
-use triune_consensus::{Input, LeaseNeed, ReadMode};
+use triune_consensus::{Input, LEASE_RENEWED_FOR, ReadMode};
 use triune_transport::{Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -114,27 +114,22 @@ fn a_hint_about_a_follower_changes_nothing<S: Subject>() {
 }
 
 fn false_hints_at_all_followers_wait_for_the_lease<S: Subject>() {
-    let cases = [
-        (ReadMode::Lease, None, 250),
-        (ReadMode::ReadIndex, Some(LeaseNeed::Continuous), 250),
-        (ReadMode::ReadIndex, Some(LeaseNeed::Brief), 84),
-    ];
-    for (read, need, lease_ms_max) in cases {
+    for (read, lease_ms_max) in [(ReadMode::Lease, 250), (ReadMode::ReadIndex, 84)] {
         let mut pump = Pump::<S>::with(3, |cfg| cfg.read = read);
         let (leader, followers) = led(&mut pump);
-        if let Some(need) = need {
-            pump.step(leader, Input::Lease(need));
+        if read == ReadMode::ReadIndex {
+            pump.step(leader, Input::Lease);
             pump.settle();
         }
         let until = pump.view(leader).lease.unwrap();
-        assert!(until > pump.now, "{need:?}: there is a lease after one round");
+        assert!(until > pump.now, "{read:?}: there is a lease after one round");
         let hinted_at = pump.now;
         pump.isolate(leader);
         hint(&mut pump, leader, &followers);
         pump.pass(until.since(pump.now));
-        assert_eq!(pump.leader(), Some(leader), "{need:?}: another leader, although the lease lasts");
+        assert_eq!(pump.leader(), Some(leader), "{read:?}: another leader, although the lease lasts");
         ms_until_replaced(&mut pump, leader);
-        assert!(pump.now.since(hinted_at).as_millis() <= lease_ms_max + 1, "{need:?}");
+        assert!(pump.now.since(hinted_at).as_millis() <= lease_ms_max + 1, "{read:?}");
     }
 }
 
@@ -143,23 +138,21 @@ fn a_lease_is_renewed_only_while_it_is_needed<S: Subject>() {
     let (leader, _) = led(&mut pump);
     let has_lease = |pump: &Pump<S>| pump.view(leader).lease.is_some_and(|until| pump.now < until);
     assert!(!has_lease(&pump));
-    for (need, is_kept) in [(LeaseNeed::Brief, false), (LeaseNeed::Continuous, true)] {
-        pump.step(leader, Input::Lease(need));
-        pump.settle();
-        for _ in 0..LeaseNeed::BRIEF_FOR.as_millis() {
-            assert!(has_lease(&pump), "{need:?}");
-            pump.pass(Nanos::from_millis(1));
-        }
-        pump.pass(Nanos::from_millis(100));
-        assert_eq!(has_lease(&pump), is_kept);
+    pump.step(leader, Input::Lease);
+    pump.settle();
+    for _ in 0..LEASE_RENEWED_FOR.as_millis() {
+        assert!(has_lease(&pump));
+        pump.pass(Nanos::from_millis(1));
     }
+    pump.pass(Nanos::from_millis(100));
+    assert!(!has_lease(&pump));
 }
 
 /// A lease of a fixed length would end before the response to its round arrives.
 fn a_slow_link_gets_a_longer_lease<S: Subject>() {
     let mut pump = Pump::<S>::new(3);
     let (leader, _) = led(&mut pump);
-    pump.step(leader, Input::Lease(LeaseNeed::Brief));
+    pump.step(leader, Input::Lease);
     for has_lease in [false, true] {
         pump.now = pump.now.after(Nanos::from_millis(150));
         pump.settle();

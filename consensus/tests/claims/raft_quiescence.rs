@@ -11,8 +11,8 @@ use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored};
 use triune_consensus::invariants::Subject as _;
 use triune_consensus::raft::RaftMsg;
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Input, LeaseNeed, Proposal, ProposalId, Protocol, ReadId, ReadMode, Role,
-    Wake,
+    AdminId, AdminOp, Config, ConfigChange, Input, LEASE_RENEWED_FOR, Proposal, ProposalId, Protocol, ReadId, ReadMode,
+    Role, Wake,
 };
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
@@ -252,8 +252,8 @@ fn an_active_group_does_not_quiesce() {
 fn a_group_stays_awake_while_its_brief_lease_is_renewed() {
     let mut c = Cluster::quiesced();
     let leader = c.leader().unwrap();
-    c.step(leader, Input::Lease(LeaseNeed::Brief));
-    for _ in 0..LeaseNeed::BRIEF_FOR.as_millis() / 10 {
+    c.step(leader, Input::Lease);
+    for _ in 0..LEASE_RENEWED_FOR.as_millis() / 10 {
         c.run_for(ms(10));
         assert!(c.nodes[&leader].up().view().lease.is_some_and(|until| c.now < until), "{}", c.states());
     }

@@ -7,7 +7,7 @@ mod timeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use triune_consensus::{LeaseNeed, Role};
+pub use triune_consensus::Role;
 use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -73,8 +73,9 @@ pub enum Request {
     WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
     Resign(GroupId),
-    /// Requests an [`Output::Lease`] on the group, if this member leads it. It also keeps an idle group from quiescing.
-    Lease { group: GroupId, need: LeaseNeed },
+    /// Requests an [`Output::Lease`] on the group, if this member leads it. The lease is renewed for
+    /// [`LEASE_RENEWED_FOR`](triune_consensus::LEASE_RENEWED_FOR), and keeps an idle group from quiescing.
+    Lease(GroupId),
     /// The response to [`Output::HandOver`]. If `to` is `None`, the transfer fails.
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
     /// Expedites the next flush, because a caller needs the applied changes in the state files. It has no response.

@@ -309,11 +309,6 @@ impl Member {
         }
     }
 
-    /// Passes a crash hint to all groups, even those that would ignore it.
-    pub fn force_crash_hint(&mut self, peer: NodeId) {
-        self.queues.replicator.push_back(ToReplicator::CrashHint { peer, except: Vec::new() });
-    }
-
     /// Returns the last position applied.
     pub fn position(&self) -> Position {
         self.state.first().applied.position
@@ -489,13 +484,7 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
         // A peer also has a second connection, for bulk data. Only the main one indicates whether the peer is
         // reachable.
         MachineInput::Link { .. } => {}
-        MachineInput::CrashHint { peer } => {
-            // A proxy that restarts causes a hint too. A needless election is cheap, unless it loses data.
-            let except = state.groups.values().filter(|group| group.stores.has_unreplicated_data());
-            turn.queues
-                .replicator
-                .push_back(ToReplicator::CrashHint { peer, except: except.map(|group| group.id).collect() });
-        }
+        MachineInput::CrashHint { peer } => turn.queues.replicator.push_back(ToReplicator::CrashHint(peer)),
         MachineInput::NoSpace => turn.queues.state.push_back(ToState::LogSpace { full: true }),
         MachineInput::SpaceAvailable => turn.queues.state.push_back(ToState::LogSpace { full: false }),
         MachineInput::IoFailed => state.fail(Fatal::Storage),
@@ -576,11 +565,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRejected(flush) => turn.queues.state.push_back(ToState::FlushRejected(flush)),
         Request::DiskSpace(space) => turn.queues.replicator.push_back(ToReplicator::DiskSpace(space)),
-        Request::Memory(used) => {
-            let groups = state.groups.values().filter(|group| group.stores.has_unreplicated_data());
-            let with_unreplicated_data = groups.map(|group| group.id).collect();
-            turn.queues.replicator.push_back(ToReplicator::Memory { used, with_unreplicated_data });
-        }
+        Request::Memory(used) => turn.queues.replicator.push_back(ToReplicator::Memory(used)),
         Request::SnapshotRejected(rejected) => {
             turn.queues.replicator.push_back(ToReplicator::SnapshotRejected(rejected))
         }
@@ -609,7 +594,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::WallClock { ms, at } => {
             turn.queues.replicator.push_back(ToReplicator::Clock(ToClock::Wall { ms, at }))
         }
-        Request::Lease { group, need } => turn.push_replica(group, ToReplica::Lease(need)),
+        Request::Lease(group) => turn.push_replica(group, ToReplica::Lease),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),
         Request::Resign(_) => turn.queues.frontend.push_back(ToFrontend::Resign),

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_consensus::{
-    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, LeaseNeed, MachineEffect, ReadError, ReadId,
-    Role, SnapshotDescriptor, SnapshotEvent, SnapshotOp,
+    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
+    SnapshotDescriptor, SnapshotEvent, SnapshotOp,
 };
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
@@ -119,11 +119,8 @@ pub(super) enum ToReplicator {
         session: LinkSession,
         up: bool,
     },
-    /// The process of this peer seems to have crashed. The groups in `except` are not notified.
-    CrashHint {
-        peer: NodeId,
-        except: Vec<GroupId>,
-    },
+    /// The process of this peer seems to have crashed.
+    CrashHint(NodeId),
     Timeout,
     DiskSpace(DiskSpace),
     /// Whether the disk is too full for a snapshot that this member needs.
@@ -131,11 +128,7 @@ pub(super) enum ToReplicator {
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
     /// The host has measured the memory of the process.
-    Memory {
-        used: MemoryUse,
-        /// The groups whose leaders keep data outside the log.
-        with_unreplicated_data: Vec<GroupId>,
-    },
+    Memory(MemoryUse),
     PeerStatus(NodeId, PeerStatus),
     /// The groups in which this member has yet to catch up after its start.
     CatchingUp(BTreeSet<GroupId>),
@@ -246,7 +239,7 @@ pub(super) enum ToReplica {
         is_raised: bool,
     },
     /// As the leader, get a lease.
-    Lease(LeaseNeed),
+    Lease,
     /// Transfer the leadership to any voter. Group 0 does that through `ToFrontend::Resign`.
     Resign,
     /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can continue. `None` if no

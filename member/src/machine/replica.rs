@@ -116,7 +116,7 @@ fn with_message_type<M>(input: Input<Infallible>) -> Input<M> {
         Input::Snapshot(event) => Input::Snapshot(event),
         Input::Link { peer, session, up } => Input::Link { peer, session, up },
         Input::CrashHint(peer) => Input::CrashHint(peer),
-        Input::Lease(need) => Input::Lease(need),
+        Input::Lease => Input::Lease,
         Input::Wake(wake) => Input::Wake(wake),
         Input::IoFailed => Input::IoFailed,
         // A kind of input added later has no message in it and must be named here.

@@ -1,9 +1,9 @@
 //! The fence that pauses a cluster while a standby is promoted.
 
-use triune_consensus::MachineInput;
-use triune_member::api::{Call, LeaseNeed, Request, RequestError};
+use triune_consensus::{LEASE_RENEWED_FOR, MachineInput};
+use triune_member::api::{Call, Request, RequestError};
 use triune_member::format::cut::Fence;
-use triune_transport::GroupId;
+use triune_transport::{GroupId, Nanos};
 
 use super::degraded::is_alive;
 use super::kit::{Cluster, get, put, value_of};
@@ -90,9 +90,9 @@ pub(super) fn send(c: &mut Cluster, fences: &[Fence]) {
 fn grants_leader_lease(c: &mut Cluster) -> bool {
     let group = GroupId(0);
     for n in 0..3 {
-        c.step(n, MachineInput::Request(Request::Lease { group, need: LeaseNeed::Continuous }));
+        c.step(n, MachineInput::Request(Request::Lease(group)));
     }
-    c.run_for(secs(1));
+    c.run_for(Nanos(LEASE_RENEWED_FOR.0 / 2));
     c.nodes.iter().any(|node| node.leases.get(&group).is_some_and(|until| *until > Some(c.now)))
 }
 

@@ -119,7 +119,7 @@ pub(super) struct Cluster {
     pub(super) read_time: Option<Nanos>,
     /// The delayed completions of log writes and reads, each with its node. The key is the due time and a tiebreaker.
     syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
-    /// The last member to which a leader handed over its unreplicated data.
+    /// The last member to which a leader handed over.
     pub(super) last_successor: Option<NodeId>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,

@@ -277,7 +277,7 @@ impl EventLoop {
                 }
             }
             Effect::Prepared(id, txn) => self.notify_member(move || hosting::prepared(id, txn.clone())),
-            Effect::Lease(group, need) => self.notify_member(move || Request::Lease { group, need }),
+            Effect::Lease(group) => self.notify_member(move || Request::Lease(group)),
             Effect::HandedOver(group, epoch, to) => {
                 self.notify_member(move || Request::HandedOver { group, epoch, to })
             }

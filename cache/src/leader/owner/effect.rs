@@ -2,7 +2,6 @@
 //! owner's [`Round`].
 
 use bytes::Bytes;
-use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, NodeId};
 
 use crate::messages::{CommitRequest, ConnectionId, DurableRequest, DurableResult, Load, TxnId, UserRequest};
@@ -48,7 +47,7 @@ pub enum Effect {
     /// Write this warning to the log.
     Warn(String),
     /// The owner needs its lease. A leader gets one only on request, and an idle group is quiescent and has none.
-    Lease(GroupId, LeaseNeed),
+    Lease(GroupId),
     /// Transfer the leadership of this term to this member. `None` if no candidate accepted the values.
     HandedOver(GroupId, u64, Option<NodeId>),
 }

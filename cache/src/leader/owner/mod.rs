@@ -48,7 +48,6 @@ use std::ops::{ControlFlow, RangeBounds};
 
 use bytes::Bytes;
 use tracing::debug;
-use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::client_lists::ClientListQueries;
@@ -88,8 +87,6 @@ pub(crate) struct Owner {
     pub(crate) is_used: bool,
     /// Whether `Effect::Lease` may be sent in this tick.
     may_request_lease: bool,
-    /// Whether a lease for the whole term was requested.
-    has_term_lease: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
     /// Whether expired keys are left over from the last slice of deletions, so that the next one is due immediately.
@@ -168,7 +165,6 @@ impl Owner {
             transfer: TransferState::default(),
             is_used: false,
             may_request_lease: true,
-            has_term_lease: false,
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
@@ -448,15 +444,10 @@ impl Owner {
         if self.transfer.stage == Stage::Starting {
             return;
         }
-        let is_due_without_use = self.group == FIRST_GROUP && self.has_memory_databases() && !self.has_term_lease;
-        if (self.may_request_lease && self.is_used) || is_due_without_use {
-            // A group that has never had slots has the default layout, whose classes are not those of the cluster.
-            let knows_classes = self.group == FIRST_GROUP || self.transfer.layout.map.slots_of(self.group).count() > 0;
-            let is_for_term = knows_classes && self.has_memory_databases();
+        if self.may_request_lease && self.is_used {
             self.is_used = false;
             self.may_request_lease = false;
-            self.has_term_lease |= is_for_term;
-            effects.push(Effect::Lease(self.group, if is_for_term { LeaseNeed::Continuous } else { LeaseNeed::Brief }));
+            effects.push(Effect::Lease(self.group));
         }
     }
 

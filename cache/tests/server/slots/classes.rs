@@ -2,7 +2,6 @@
 
 use triune_cache::testing::server::{Input, Settings};
 use triune_cache::{Classes, Mode};
-use triune_member::api::LeaseNeed;
 
 use super::simulation::Simulation;
 use crate::cluster::{FIRST_GROUP, id};
@@ -147,17 +146,6 @@ fn a_new_owner_waits_for_the_values_of_one_that_only_seemed_to_have_crashed() {
     sim.is_frozen = false;
     assert_eq!(call(&mut sim, "SELECT 8;GET k"), "$1 v");
     assert_eq!(sim.memory_losses(), 0);
-}
-
-#[test]
-fn a_data_group_takes_no_term_lease_if_all_databases_are_durable() {
-    let mut sim = Simulation::start(1, Settings::default());
-    // A tracking client uses the owners of all active groups, also before a move has given them slots.
-    assert_eq!(call(&mut sim, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");
-    sim.assign(0..=99, 1);
-    sim.until(|sim| sim.lease_requests.iter().any(|(group, _)| *group != FIRST_GROUP));
-    let requests = &sim.lease_requests;
-    assert!(requests.iter().all(|(_, kind)| *kind == LeaseNeed::Brief), "{requests:?}");
 }
 
 #[test]

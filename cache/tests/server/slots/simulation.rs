@@ -12,7 +12,6 @@ use triune_cache::testing::server::{
 use triune_cache::testing::{Durable, Loader, ReplyPolicy, Stamp};
 use triune_cache::txn::{Txn, TxnId};
 use triune_cache::{Classes, End, Mode, Replies};
-use triune_member::api::LeaseNeed;
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -36,8 +35,6 @@ pub(super) struct Simulation {
     /// For members that start from now on.
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
-    /// What the owners have requested. A leader gets its lease here without asking.
-    pub(super) lease_requests: Vec<(GroupId, LeaseNeed)>,
     /// Each has been answered with the names of its commands.
     pub(super) commits: Vec<CommitRequest>,
     auditor: Auditor,
@@ -135,7 +132,6 @@ impl Simulation {
             txns: BTreeMap::new(),
             frames: Vec::new(),
             warnings: Vec::new(),
-            lease_requests: Vec::new(),
             commits: Vec::new(),
             auditor: Auditor::default(),
             settings,
@@ -510,7 +506,6 @@ impl Simulation {
                     self.commits.push(request);
                 }
                 Effect::Scripts(round) => self.members[index].rounds.push_back(round),
-                Effect::Lease(group, kind) => self.lease_requests.push((group, kind)),
                 Effect::Warn(text) => self.warnings.push(text),
                 Effect::Resign(group) => self.hand_over(group.0 as usize),
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {

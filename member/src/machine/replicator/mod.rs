@@ -206,7 +206,7 @@ impl Replicator {
             }
             ToReplicator::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
             ToReplicator::Link { peer, session, up } => self.on_link(turn, peer, session, up),
-            ToReplicator::CrashHint { peer, except } => self.on_crash_hint(turn, peer, &except),
+            ToReplicator::CrashHint(peer) => self.on_crash_hint(turn, peer),
             ToReplicator::Timeout => self.on_timeout(turn),
             ToReplicator::SnapshotRejected(rejected) => self.space.set_snapshot_rejected(turn.now, rejected),
             ToReplicator::DiskSpace(space) => {
@@ -214,9 +214,7 @@ impl Replicator {
                 turn.queues.frontend.push_back(ToFrontend::SpareBytes(self.node, spare_bytes));
             }
             ToReplicator::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
-            ToReplicator::Memory { used, with_unreplicated_data } => {
-                self.on_memory_measured(turn, used, with_unreplicated_data)
-            }
+            ToReplicator::Memory(used) => self.on_memory_measured(turn, used),
             ToReplicator::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
@@ -390,7 +388,7 @@ impl Replicator {
                     self.publish_lease(turn, group);
                 }
             }
-            ToReplica::Lease(need) => self.input(turn, group, Input::Lease(need)),
+            ToReplica::Lease => self.input(turn, group, Input::Lease),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
             ToReplica::Compact { upto, keep: KeepLog::ForFollowers } => {
@@ -478,8 +476,8 @@ impl Replicator {
         }
     }
 
-    fn on_crash_hint(&mut self, turn: &mut Turn<'_>, peer: NodeId, except: &[GroupId]) {
-        let groups: Vec<_> = self.slots.keys().copied().filter(|group| !except.contains(group)).collect();
+    fn on_crash_hint(&mut self, turn: &mut Turn<'_>, peer: NodeId) {
+        let groups: Vec<_> = self.slots.keys().copied().collect();
         for group in groups {
             self.input_about(turn, group, peer, Input::CrashHint);
         }

@@ -14,9 +14,9 @@
 //! 5. A member that is [short of memory](crate::limits::memory) stops the writes that add data only in the groups that it leads,
 //!    or whose quorum needs it. In the others it keeps applying entries, because only a deletion among them can end its
 //!    shortage. Once its reserve is exhausted, it falls behind in those, as in rule 3.
-//! 6. Such a member transfers a leadership to one whose budget fits what it uses. A leader's buffers and its data outside
-//!    the log move with the leadership, which would keep rotating among equal members. But its shortage may come from a
-//!    data group that the other does not host. It is then enough that the other is not short, unless there is such data.
+//! 6. Such a member transfers a leadership to one whose budget fits what it uses. A leader's buffers move with the
+//!    leadership, which would keep rotating among equal members. But its shortage may come from a data group that the
+//!    other does not host. It is then enough that the other is not short.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
 //! `Stuck` that the log has completed no write for a second on such a disk.
@@ -67,8 +67,6 @@ pub(super) struct Space {
     pub(super) blocked_groups: BTreeSet<GroupId>,
     /// The other groups, while the memory is exhausted. This member falls behind in them.
     pub(super) ignored_groups: BTreeSet<GroupId>,
-    /// The groups whose leaders keep data outside the log, as of the last measurement of the memory.
-    with_unreplicated_data: Vec<GroupId>,
 }
 
 impl Space {
@@ -147,19 +145,13 @@ impl Space {
 }
 
 impl Replicator {
-    pub(super) fn on_memory_measured(
-        &mut self,
-        turn: &mut Turn<'_>,
-        used: MemoryUse,
-        with_unreplicated_data: Vec<GroupId>,
-    ) {
+    pub(super) fn on_memory_measured(&mut self, turn: &mut Turn<'_>, used: MemoryUse) {
         let space = &mut self.space;
         let is_short = used.is_short(space.is_short_of_memory);
         let has_changed = is_short != space.is_short_of_memory;
         space.memory = Some(used);
         space.is_short_of_memory = is_short;
         space.is_memory_exhausted = is_short && used.is_exhausted(space.is_memory_exhausted);
-        space.with_unreplicated_data = with_unreplicated_data;
         if let Some(bytes) = space.spare_memory_bytes() {
             turn.queues.frontend.push_back(ToFrontend::SpareMemory(self.node, bytes));
         }
@@ -329,27 +321,25 @@ impl Replicator {
         let Space { pressure, snapshot_rejected, memory, .. } = self.space;
         // If the quorum is full too, another leader would be no better.
         if (pressure.own == DiskLevel::Full || snapshot_rejected) && pressure.quorum < DiskLevel::Full {
-            self.transfer_leaderships(turn, |_, _, peer| peer.disk() < DiskLevel::Tight);
+            self.transfer_leaderships(turn, |_, peer| peer.disk() < DiskLevel::Tight);
         } else if let Some(used) = memory.filter(|_| pressure.is_short_of_memory()) {
             let table = Arc::clone(&self.placement.table);
             let own = self.node;
-            let with_unreplicated_data = self.space.with_unreplicated_data.clone();
-            self.transfer_leaderships(turn, |group, disk, peer| {
+            self.transfer_leaderships(turn, |disk, peer| {
                 let hosts_other_data = table.data_rows().any(|(_, row)| row.names(own) && !row.names(disk));
-                let stays_ample = used.fits(MemoryBudget(peer.memory_budget_bytes))
-                    || (hosts_other_data && !with_unreplicated_data.contains(&group));
+                let stays_ample = used.fits(MemoryBudget(peer.memory_budget_bytes)) || hosts_other_data;
                 peer.memory() == MemoryLevel::Ample && stays_ample
             });
         }
     }
 
-    /// Transfers each leadership of this member to a voter that `has_space` for its group.
-    fn transfer_leaderships(&mut self, turn: &mut Turn<'_>, has_space: impl Fn(GroupId, NodeId, Availability) -> bool) {
+    /// Transfers each leadership of this member to a voter that `has_space`.
+    fn transfer_leaderships(&mut self, turn: &mut Turn<'_>, has_space: impl Fn(NodeId, Availability) -> bool) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
             let Some(slot) = self.slots.get(&group) else { continue };
             let is_healthy =
-                |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(|peer| has_space(group, disk, peer));
+                |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(|peer| has_space(disk, peer));
             let peers = slot.replica.view().config.voters.into_iter();
             let peers: Vec<_> =
                 peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_healthy)).collect();

@@ -107,7 +107,6 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn digest(&self) -> u64;
     fn check_invariants(&self);
     fn report(&self, status: &mut Status);
-    fn has_unreplicated_data(&self) -> bool;
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
     fn stored_bytes(&self) -> u64;
@@ -220,10 +219,6 @@ impl<E: Engine> Instance for E {
 
     fn report(&self, status: &mut Status) {
         (E::CAPABILITIES.report)(self, status);
-    }
-
-    fn has_unreplicated_data(&self) -> bool {
-        Engine::has_unreplicated_data(self)
     }
 
     fn revision(&self) -> i64 {

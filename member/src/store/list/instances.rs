@@ -211,10 +211,6 @@ impl Stores {
         }
     }
 
-    pub(crate) fn has_unreplicated_data(&self) -> bool {
-        self.all().any(Instance::has_unreplicated_data)
-    }
-
     /// The revision of the one store that has one, or 0.
     pub(crate) fn revision(&self) -> i64 {
         self.all().map(Instance::revision).find(|revision| *revision != 0).unwrap_or(0)

@@ -4,7 +4,7 @@
 //! after it, when most of a lease has passed. The check of the lease itself runs at every election (see `effects`).
 
 use triune_consensus::MachineInput;
-use triune_member::api::{LeaseNeed, Request};
+use triune_member::api::Request;
 use triune_transport::Nanos;
 
 use super::{Ev, Simulation};
@@ -16,8 +16,7 @@ impl Simulation {
         let Some(leader) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&GROUP.0)) else {
             return Ok(());
         };
-        let need = if self.rng.coin() { LeaseNeed::Brief } else { LeaseNeed::Continuous };
-        self.input(leader, MachineInput::Request(Request::Lease { group: GROUP, need }))?;
+        self.input(leader, MachineInput::Request(Request::Lease(GROUP)))?;
         let lease_age = self.rng.span(Nanos::from_millis(10), Nanos::from_millis(100));
         self.let_pass(lease_age)?;
 
@@ -40,5 +39,5 @@ impl Simulation {
     }
 }
 
-/// Long enough for a standing lease to end, and for an election after it.
+/// Long enough for the longest lease to end, and for an election after it.
 const CLOGGED_FOR: Nanos = Nanos::from_millis(400);

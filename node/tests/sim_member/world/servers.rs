@@ -240,7 +240,7 @@ impl Simulation {
                 let response = hosting::txn_response(result).map(|reply| (Header::default(), reply));
                 self.coordinator_answered(id.expect("a call has one answer"), response);
             }
-            Effect::Lease(group, need) => self.tell_member(n, Request::Lease { group, need }),
+            Effect::Lease(group) => self.tell_member(n, Request::Lease(group)),
             Effect::Cancel(number) => {
                 let cancelled = self.server_calls.extract_if(.., |_, call| (call.0, call.1) == (n, number)).next();
                 cancelled.into_iter().for_each(|(id, _)| self.tell_member(n, Request::Cancel(id)));

@@ -49,7 +49,7 @@ where
         let mut subject = Replica::<E>::open(Arc::new(MemStore::new()), Nanos::from_secs(9_999));
         for index in (1..=ENTRIES).map(Index) {
             let mut op = draw(&mut rng);
-            if E::admit(&mut op, &E::Settings::default(), &mut rng).is_err() {
+            if (E::CAPABILITIES.admit)(&mut op, &E::Settings::default(), &mut rng).is_err() {
                 continue;
             }
             let at = format!("seed {seed}, entry {}, {op:?}", index.0);

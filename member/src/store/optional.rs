@@ -19,9 +19,9 @@ use crate::limits::LimitValues;
 use crate::random::Rng;
 use crate::users::Account;
 
-/// Validates calls at the member that the client called, before they take any space in the log or time of the store.
+/// Validates calls at the member that the client called.
 pub trait Admission: Engine {
-    /// Validates and completes an operation at the member that the client called, before it is proposed.
+    /// Validates and completes an operation before it is proposed.
     fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), RequestError> {
         Ok(())
     }
@@ -106,7 +106,7 @@ pub trait LocalWork: Engine {
 /// Controls how the rows get to disk and back. [`Engine::take_rows`] and `rows_done` enclose each flush.
 pub trait Persistence: Engine {
     /// Wraps a group's rows in a state file that keeps large values (chunks) in its own files on `disk`. At most one
-    /// store of a member does this, and the others return `None`.
+    /// store of a member does this.
     fn open_file(
         group: GroupId,
         rows: &Arc<dyn OrderedStore>,
@@ -153,8 +153,8 @@ pub trait Resources: Engine {
     fn memory_bytes(&self) -> u64 {
         0
     }
-    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`](super::Space::Spare). It runs in every
-    /// turn of a busy member.
+    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`](super::Space::Spare).
+    /// It runs in every turn of a busy member.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         false
     }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use triune_consensus::Configuration;
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch};
 
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::META_TABLE;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch};
 
 use crate::error::{RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};

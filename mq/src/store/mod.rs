@@ -49,7 +49,7 @@ use triune_member::store::{
     Properties, Resources, RestoredGroup, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
-use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
+use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, layout};
 use triune_transport::{GroupId, Nanos};
 
 use self::consumer_groups::ConsumerGroups;

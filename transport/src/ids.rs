@@ -5,10 +5,15 @@
 
 use std::fmt;
 
+use crate::names;
+
 /// One voter's identity: the disk ID, a random non-zero `u64` written to the data directory before the first vote.
 ///
 /// A machine that lost its disk generates a new one, so a vote cast by the old disk can never be confused with one cast
 /// by the new. 0 means "no node" in wire formats and never names a node.
+///
+/// `{}` and `{:?}` print its [name](Self::set_name) if it has one, so logs and errors need no lookup. `{:x}` always prints
+/// the number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 
@@ -25,6 +30,13 @@ pub struct ClusterId(pub u64);
 /// Points of different members are never compared. Arithmetic saturates: a clock never makes a machine panic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Nanos(pub u64);
+
+impl NodeId {
+    /// Sets the name under which this whole process prints the ID.
+    pub fn set_name(self, name: &str) {
+        names::set(self.0, name);
+    }
+}
 
 impl Nanos {
     /// The origin of a member's clock, and the empty span.
@@ -79,13 +91,25 @@ impl From<Nanos> for std::time::Duration {
 
 impl fmt::Debug for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{:x}", self.0)
+        match names::get(self.0) {
+            Some(name) => f.write_str(&name),
+            None => write!(f, "n{self:x}"),
+        }
     }
 }
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
+        match names::get(self.0) {
+            Some(name) => f.write_str(&name),
+            None => write!(f, "{self:x}"),
+        }
+    }
+}
+
+impl fmt::LowerHex for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::LowerHex::fmt(&self.0, f)
     }
 }
 
@@ -116,5 +140,18 @@ impl fmt::Display for ClusterId {
 impl fmt::Debug for Nanos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:06}s", self.0 / 1_000_000_000, self.0 / 1_000 % 1_000_000)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_printed_by_its_name_once_it_has_one() {
+        let node = NodeId(0xf0a_8a60_1244_60cb);
+        assert_eq!(format!("{node} {:?}", [node]), "f0a8a60124460cb [nf0a8a60124460cb]");
+        node.set_name("m2");
+        assert_eq!(format!("{node} {:?} {node:x}", [node, NodeId(10)]), "m2 [m2, na] f0a8a60124460cb");
     }
 }

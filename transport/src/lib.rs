@@ -58,6 +58,7 @@ pub mod grpc;
 mod ids;
 #[cfg(feature = "mem")]
 pub mod mem;
+mod names;
 mod network;
 mod parts;
 mod services;

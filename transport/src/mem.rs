@@ -72,11 +72,11 @@ impl MemNetwork {
     /// This is a shortcut for a fixed set of peers. Do not mix it with [`Network::bind`] in one network.
     pub fn join(&self, id: NodeId) -> Option<MemTransport> {
         // All endpoints of `join` share one cluster id, and each has its node id as its address.
-        let transport = self.add(id, id.to_string(), ClusterId(1), self.hub.config.frame_bytes_max).ok()?;
+        let transport = self.add(id, format!("{id:x}"), ClusterId(1), self.hub.config.frame_bytes_max).ok()?;
         let mut table = self.hub.table_mut();
         for peer in table.ids().into_iter().filter(|peer| *peer != id) {
-            table.routes.insert((id, peer), peer.to_string());
-            table.routes.insert((peer, id), id.to_string());
+            table.routes.insert((id, peer), format!("{peer:x}"));
+            table.routes.insert((peer, id), format!("{id:x}"));
         }
         self.hub.link_all(&table, id);
         Some(transport)

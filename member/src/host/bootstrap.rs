@@ -371,7 +371,7 @@ impl Bootstrap<'_> {
     pub(super) async fn join(&self, identity: Identity) -> Result<Formed, End> {
         restore::forbid_joining(&**self.disk)?;
         let name = &identity.name;
-        tracing::info!(member = name, disk = %NodeId(identity.disk), "joining a cluster");
+        tracing::info!(member = name, disk = %format_args!("{:x}", identity.disk), "joining a cluster");
         let mut logged = None::<Instant>;
         let mut stop = self.stop.clone();
         let mut ticks = interval(POLL_INTERVAL * 2);

@@ -49,7 +49,6 @@ pub use self::end::End;
 pub use self::local::LocalCluster;
 pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};
 pub use self::metrics::Metrics;
-pub use self::names::member_name;
 pub use self::running::Running;
 pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
 pub use self::setup::{Departure, Host, HostedService};

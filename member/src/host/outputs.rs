@@ -153,7 +153,7 @@ fn offload(port: MemberPort, group: GroupId, job: store::Job<Input>) {
 fn describe(members: &[MemberRecord]) -> String {
     let describe = |member: &MemberRecord| {
         let role = if member.learner { "learner" } else { "voter" };
-        format!("{} ({role}, member {:016x}, disk {})", member.name, member.member_id, member.node())
+        format!("{} ({role}, member {:016x}, disk {:x})", member.name, member.member_id, member.node())
     };
     Vec::from_iter(members.iter().map(describe)).join(", ")
 }

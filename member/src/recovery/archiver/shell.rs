@@ -41,7 +41,7 @@ impl MemberIo {
                 let response =
                     timeout(SILENCE_MAX, self.relay.call_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
                 let state = response.ok().and_then(|response| JobState::decode(response).ok());
-                state.ok_or_else(|| format!("the member with disk {member} is not responding, or has no --archive"))?
+                state.ok_or_else(|| format!("member {member} is not responding, or has no --archive"))?
             };
             if let Some(error) = state.error {
                 return Err(error);
@@ -96,7 +96,7 @@ impl CoordinatorIo for MemberIo {
 
     async fn put_base(&self, member: NodeId, request: BaseRequest, recipients: String) -> Result<Base, String> {
         let state = self.run_job(member, Job { base: Some(request), recipients, ..Job::default() }).await?;
-        state.base.ok_or_else(|| format!("the member with disk {member} responded without a base snapshot"))
+        state.base.ok_or_else(|| format!("member {member} responded without a base snapshot"))
     }
 
     async fn probe(&self, member: NodeId) -> Result<(), String> {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use triune_listener::Dialer;
-use triune_member::host::process::cpu_time;
+use triune_member::internal::process::cpu_time;
 
 use super::process::Usage;
 use super::report::{Errors, Report};

@@ -27,6 +27,8 @@ pub mod format;
 mod handle;
 pub mod host;
 mod ids;
+#[doc(hidden)]
+pub mod internal;
 pub mod limits;
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports it"))]
 mod machine;

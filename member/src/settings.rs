@@ -26,8 +26,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use serde;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
@@ -62,9 +60,9 @@ macro_rules! settings {
             }
         }
 
-        impl<'de> $crate::settings::serde::Deserialize<'de> for $name {
-            fn deserialize<D: $crate::settings::serde::Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
-                $crate::settings::deserialize(table)
+        impl<'de> $crate::internal::serde::Deserialize<'de> for $name {
+            fn deserialize<D: $crate::internal::serde::Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
+                $crate::settings::Section::from_table(table)
             }
         }
 
@@ -86,6 +84,21 @@ pub trait Section: Sized {
     /// # Errors
     /// Names the first invalid setting.
     fn parse(text_of: &TextOf<'_>) -> Result<Self, Invalid>;
+
+    /// Parses a table of a configuration file. This is the section's `Deserialize`.
+    ///
+    /// # Errors
+    /// Names the first unknown or invalid setting.
+    fn from_table<'de, D: Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
+        let mut texts = BTreeMap::new();
+        for (name, text) in BTreeMap::<String, Text>::deserialize(table)? {
+            let key = Self::KEYS.iter().find(|key| key.name() == name);
+            let key = key.ok_or_else(|| D::Error::custom(format!("unknown setting {name}")))?;
+            texts
+                .insert(key.path, text.for_key(key).ok_or_else(|| D::Error::custom(format!("{name} takes no table")))?);
+        }
+        Self::parse(&|path| texts.get(path).cloned()).map_err(D::Error::custom)
+    }
 }
 
 /// Returns the configured value of the setting with this [path](Key::path).
@@ -185,17 +198,6 @@ impl Text {
             Self::Table(pairs) => Vec::from_iter(pairs.iter().map(|(name, text)| format!("{name}={text}"))).join(","),
         })
     }
-}
-
-#[doc(hidden)]
-pub fn deserialize<'de, S: Section, D: Deserializer<'de>>(table: D) -> Result<S, D::Error> {
-    let mut texts = BTreeMap::new();
-    for (name, text) in BTreeMap::<String, Text>::deserialize(table)? {
-        let key = S::KEYS.iter().find(|key| key.name() == name);
-        let key = key.ok_or_else(|| D::Error::custom(format!("unknown setting {name}")))?;
-        texts.insert(key.path, text.for_key(key).ok_or_else(|| D::Error::custom(format!("{name} takes no table")))?);
-    }
-    S::parse(&|path| texts.get(path).cloned()).map_err(D::Error::custom)
 }
 
 /// Parses `true` or `false`.

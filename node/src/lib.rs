@@ -66,9 +66,6 @@ mod stores;
 pub mod testing;
 mod traces;
 
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use cli::main;
 pub use client::{Client, FailedGuard, Outcome, Store, Txn};
 pub use config::Config;
 pub use permissions::Permissions;
@@ -80,6 +77,13 @@ pub use triune_member::store::{PlainStore, RowError, Rows};
 pub use triune_member::users::Account;
 pub use triune_member::{BoxError, DecodeError, Error, ErrorKind, codec};
 pub use triune_mq::{self as mq, Consumer, Job, Record, Topic, Worker};
+
+/// What the binary needs. It is not a stable API.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::cli::main;
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

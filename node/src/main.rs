@@ -9,7 +9,7 @@ fn main() -> ExitCode {
     allocator::mimalloc::purge_regularly();
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     use_builtin_resolver();
-    triune_node::main()
+    triune_node::internal::main()
 }
 
 /// Makes name lookups use only `/etc/hosts` and DNS. A static glibc would load the modules that /etc/nsswitch.conf names, and those of another glibc can crash it.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::port::MemberPort;
-use super::process;
 use crate::api::Request;
 use crate::handle::Port as _;
+use crate::internal::process;
 use crate::limits::memory::{MemoryBudget, MemoryUse};
 
 /// The bytes that the process has allocated. An application's global allocator keeps it up to date.

@@ -9,7 +9,7 @@
 //! | `data_dir`, `member_config` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
-//! | `free_space`, `used_space`, `memory`, `allocator`, `process` | measuring the disk, the memory and the process |
+//! | `free_space`, `used_space`, `memory`, `allocator` | measuring the disk and the memory |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
 //! | `standby` | the rehearsal of a start, and the first write after a promotion |
 //! | `local` | a whole cluster in one process, for tests |
@@ -29,8 +29,6 @@ mod names;
 mod outputs;
 mod peers;
 mod port;
-#[doc(hidden)]
-pub mod process;
 mod purge;
 mod running;
 mod scrub;

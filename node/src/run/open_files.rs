@@ -1,6 +1,6 @@
 //! Divides the process's limit on open files between client connections and a member's essential files.
 
-use triune_member::host::process;
+use triune_member::internal::process;
 
 use crate::config::Resolved;
 

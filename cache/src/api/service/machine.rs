@@ -1,6 +1,6 @@
 //! The process's resource usage and the machine's memory size, for `INFO`.
 
-use triune_member::host::process;
+use triune_member::internal::process;
 
 use crate::api::server::ProcessUsage;
 

@@ -1,7 +1,7 @@
 //! The standard `process_*` metrics. Those that the system does not report are left out.
 
 use triune_listener::metrics::Page;
-use triune_member::host::process;
+use triune_member::internal::process;
 
 pub(super) fn export(page: &mut Page) {
     if let Some(cpu) = process::cpu_time() {

@@ -4,8 +4,11 @@
 //! own cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
 //! driver, a durable log and ready-made resources.
 //!
-//! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
-//! isolation: each resource keeps its own locks from the prepare to the outcome.
+//! The `triune` binary uses none of these protocols (2PC, 3PC, E3PC, Paxos Commit), nor their driver. It uses `global`,
+//! which commits across replicated stores with a two-phase commit of its own, and `source`, which reads SQL databases.
+//!
+//! The crate does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not
+//! provide isolation: each resource keeps its own locks from the prepare to the outcome.
 //!
 //! The page "What atomic commit costs" of the book compares the protocols, with measured messages and log writes.
 //!

@@ -57,7 +57,7 @@ pub fn machine_bytes() -> Option<u64> {
 }
 
 /// Returns the machine's memory, or the limit of this process's control group if that is lower.
-pub(super) fn memory_limit() -> Option<u64> {
+pub(crate) fn memory_limit() -> Option<u64> {
     os::memory_limit()
 }
 

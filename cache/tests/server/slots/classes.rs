@@ -4,7 +4,7 @@ use triune_cache::testing::server::{Input, Settings};
 use triune_cache::{Classes, Mode};
 
 use super::simulation::Simulation;
-use crate::cluster::{FIRST_GROUP, id};
+use crate::cluster::id;
 
 fn classes(text: &str) -> Option<Classes> {
     Some(text.parse().unwrap())

@@ -4,5 +4,5 @@
 //! stores together select the branch, and each of its steps yields a [`StepResult`]. `store/txn/` has the code.
 
 pub use crate::store::txn::{
-    Compare, Copies, Evaluation, Prepare, Scripts, Step, StepResult, Test, Txn, TxnError, TxnId, Watched, Writeback,
+    Compare, Evaluation, Prepare, Scripts, Step, StepResult, Test, Txn, TxnError, TxnId, Watched,
 };

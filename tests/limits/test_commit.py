@@ -102,15 +102,6 @@ def test_script_writes(cluster):
     assert [redis.strlen(key) for key in "abc"] == [4 * MIB - KIB] * 3
 
 
-def test_copied_keys(cluster):
-    redis = with_three_groups(cluster)
-    redis.set("a", bytes(MIB - KIB))
-    transact(redis, ["KV.PUT", "k", "v"], ["RENAME", "a", "b"])
-    assert redis.append("b", bytes(2 * KIB)) == MIB + KIB
-    with rejected("tag"):
-        transact(redis, ["KV.PUT", "k", "v"], ["RENAME", "b", "a"])
-
-
 def test_cursors(cluster):
     member = start(cluster)
     redis = redis_client(cluster, member)

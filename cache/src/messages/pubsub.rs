@@ -78,7 +78,7 @@ pub(crate) fn publications(
         move |notification| {
             let db = notification.db;
             let key = notification.key;
-            let event = Bytes::from(notification.event.1.into_owned());
+            let event = Bytes::from(notification.event.1);
             let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
             channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(
                 move |(_, kind, suffix, payload)| {

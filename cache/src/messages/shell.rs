@@ -212,8 +212,7 @@ impl DurableRequest {
     /// Whether the request may have an effect.
     pub(crate) fn writes(&self) -> bool {
         match self {
-            Self::Write(_) | Self::Step(_) => true,
-            Self::Txn(call) => call.writes(),
+            Self::Write(_) | Self::Step(_) | Self::Txn(_) => true,
             Self::InTerm(_, request) => request.writes(),
             _ => false,
         }

@@ -11,9 +11,8 @@ use triune_member::users::Principal;
 use triune_transport::GroupId;
 use triune_txn::global::{Branch, RetryReason, Vote};
 
-use crate::Watch;
-use crate::store::txn::{Copies, StepResult, Txn};
-use crate::store::{CacheReply, CacheStore, Finish, Op, Query};
+use crate::store::txn::{StepResult, Txn};
+use crate::store::{CacheReply, Finish, Op};
 
 /// A call of a transaction's coordinator.
 #[derive(Clone, PartialEq, Message)]
@@ -21,7 +20,7 @@ pub struct TxnCall {
     /// The user whose permissions the call needs. `None` has all permissions.
     #[prost(message, optional, tag = "1")]
     principal: Option<Principal>,
-    #[prost(oneof = "CallBody", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "CallBody", tags = "2, 3, 4")]
     body: Option<CallBody>,
 }
 
@@ -34,12 +33,7 @@ enum CallBody {
     /// A whole transaction that needs no other group.
     #[prost(message, tag = "4")]
     Commit(Txn),
-    #[prost(message, tag = "5")]
-    Copy(Keys),
 }
-
-#[derive(Clone, PartialEq, Message)]
-struct Keys(#[prost(message, repeated, tag = "1")] Vec<Watch>);
 
 impl TxnCall {
     /// Returns the call's group and the call.
@@ -61,10 +55,6 @@ impl TxnCall {
                 Some(Op::Txn(txn)) if ops.is_empty() => (group, CallBody::Commit(txn)),
                 _ => unreachable!("only group 0 decides for several stores"),
             },
-            Call::Read { group, query, .. } => match query.get::<CacheStore>() {
-                Some(Query::Copies(keys)) => (group, CallBody::Copy(Keys(keys.clone()))),
-                other => unreachable!("a coordinator does not read {other:?}"),
-            },
             other => unreachable!("{other:?} is not for a group"),
         };
         (group, Self { principal, body: Some(body) })
@@ -76,7 +66,6 @@ impl TxnCall {
             CallBody::Prepare(txn) => Call::write(Op::Txn(txn)),
             CallBody::Finish(finish) => Call::write(Op::Finish(finish)),
             CallBody::Commit(txn) => Call::Write { group, ops: Ops::All(vec![Op::Txn(txn).into()]) },
-            CallBody::Copy(Keys(keys)) => Call::read_local::<CacheStore>(Query::Copies(keys)),
         };
         match self.principal {
             Some(principal) => call.in_group(group).by(principal),
@@ -86,10 +75,6 @@ impl TxnCall {
 
     pub(super) fn is_valid(&self) -> bool {
         self.body.is_some()
-    }
-
-    pub(super) fn writes(&self) -> bool {
-        !matches!(self.body, Some(CallBody::Copy(_)))
     }
 
     /// Whether the call releases the keys of a transaction.
@@ -105,7 +90,7 @@ pub struct TxnResult {
     #[prost(bool, optional, tag = "1")]
     succeeded: Option<bool>,
     /// `None` if the operation has no result.
-    #[prost(oneof = "ResultBody", tags = "2, 3, 4, 5")]
+    #[prost(oneof = "ResultBody", tags = "2, 3, 5")]
     body: Option<ResultBody>,
 }
 
@@ -115,8 +100,6 @@ enum ResultBody {
     Vote(WireVote),
     #[prost(message, tag = "3")]
     Steps(Steps),
-    #[prost(message, tag = "4")]
-    Copies(Box<Copies>),
     #[prost(message, tag = "5")]
     Error(WireError),
 }
@@ -134,7 +117,6 @@ impl From<Result<Reply, RequestError>> for TxnResult {
         let body = match reply.and_then(Reply::downcast) {
             Some(CacheReply::Vote(vote)) => Some(ResultBody::Vote(vote.into())),
             Some(CacheReply::Txn(steps)) => Some(ResultBody::Steps(Steps(steps))),
-            Some(CacheReply::Copies(copies)) => Some(ResultBody::Copies(copies)),
             _ => None,
         };
         Self { succeeded, body }
@@ -147,7 +129,6 @@ impl TxnResult {
         let reply = Reply::of(match body {
             Some(ResultBody::Vote(vote)) => CacheReply::Vote(vote.into()),
             Some(ResultBody::Steps(Steps(steps))) => CacheReply::Txn(steps),
-            Some(ResultBody::Copies(copies)) => CacheReply::Copies(copies),
             Some(ResultBody::Error(error)) => return Err(error.into()),
             None => CacheReply::Done,
         });

@@ -272,7 +272,7 @@ fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
     for (at, step) in
         commands("8 RENAME a b; 8 MSETNX a 1 b 2; 8 KEYS *; 8 SORT a BY w*").success.into_iter().enumerate()
     {
-        assert_eq!(step.split(&map), if at < 2 { Ok(vec![]) } else { Err(TxnError::SpansGroups) });
+        assert_eq!(step.split(&map), Err(if at < 2 { TxnError::StepAcrossGroups } else { TxnError::SpansGroups }));
         assert_eq!(step.split(&SlotMap::default()), Ok(vec![(GroupId(0), step)]));
     }
 }

@@ -234,7 +234,7 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 }
 
 const CROSS_SLOT_RULES: [&str; 2] = [
-    "A script, or a command outside MULTI, will fail with CROSSSLOT unless its keys share a {tag}, on both Redis ports.",
+    "A command or script will fail with CROSSSLOT unless its keys share a {tag}. MULTI can divide MGET, MSET and DEL.",
     "SWAPDB and SORT with patterns will fail. KEYS, SCAN, DBSIZE and FLUSHDB will not be atomic, and fail in MULTI.",
 ];
 /// Groups that were just added have no leader for this long, which needs no explanation.

@@ -226,9 +226,9 @@ impl From<Error> for CommitError {
 }
 
 fn exceeds_limit(rejection: &RequestError) -> bool {
-    use cache_txn::TxnError::{CopiesTooLarge, TooLarge, TooMuchWork};
+    use cache_txn::TxnError::{TooLarge, TooMuchWork};
     matches!(rejection, RequestError::TooLarge { .. })
-        || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::rejection).contains(rejection)
+        || [TooLarge, TooMuchWork].map(cache_store::rejection).contains(rejection)
 }
 
 /// Every member decodes and checks a transaction without yielding, so millions of short commands could cause an

@@ -1,7 +1,5 @@
 //! One commit from a Redis client, on real processes.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use triune_kv::pb::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthUserGrantRoleRequest, Permission,
@@ -241,7 +239,7 @@ fn scripts_commit_with_the_other_stores_in_any_group() {
     let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
     assert_eq!(redis.call("SELECT 8"), "+OK");
     assert_eq!(exec(&mut redis, &format!("EVAL {count} 1 a;EVAL {count} 1 b;EVAL {count} 1 c")), "*3 :6 :6 :6");
-    assert!(exec(&mut redis, &format!("EVAL {count} 1 a;RENAME {{b}}n {{c}}n")).ends_with("the same hash tag"));
+    assert!(exec(&mut redis, &format!("EVAL {count} 1 a;RENAME {{b}}n {{c}}n")).starts_with("-CROSSSLOT"));
 }
 
 #[test]
@@ -284,82 +282,21 @@ fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
 }
 
 #[test]
-fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
-    let (cluster, addr) = one_member(&["--notify-keyspace-events=KA"]);
-    let in_one = run_commands_with_several_keys(&addr);
+fn a_command_with_keys_in_several_groups_fails_inside_multi_as_it_does_outside() {
+    let (cluster, addr) = one_member(&[]);
     cluster.divide_slots_among_three_groups();
-    let in_three = run_commands_with_several_keys(&addr);
-    in_one.iter().zip(&in_three).for_each(|(in_one, in_three)| assert_eq!(in_three, in_one));
-    assert_eq!(in_one.len(), in_three.len());
+    let mut redis = Redis::connect(&addr);
+    assert_eq!(redis.call("SET a 1"), "+OK");
+    for command in ["RENAME a b", "LMOVE b c LEFT RIGHT", "SUNION b c", "MSETNX b 1 c 1", "BLPOP b c 0"] {
+        let outside = redis.call(command);
+        assert!(outside.starts_with("-CROSSSLOT"), "{command}: {outside}");
+        assert_eq!(exec(&mut redis, &format!("DEL a;{command}")), outside);
+        assert_eq!(exec(&mut redis, &format!("DEL a;KV.PUT row v;{command}")), outside);
+    }
+
+    assert_eq!(exec(&mut redis, "RENAME a {a}2;RPUSH c job;RPOPLPUSH c {c}2"), "*3 +OK :1 $3 job");
     let stat = |name| runtime().block_on(metric(&cluster.endpoints()[0], name)).unwrap();
-    assert!(stat("triune_cache_votes_total") > 30.0 && stat("triune_cache_holds") == 0.0);
-
-    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
-    assert_eq!([redis.call("SELECT 8"), other.call("SELECT 8")], ["+OK"; 2]);
-    other.send("BRPOP a 0\r\n");
-    redis.await_blocked(1);
-    assert_eq!(exec(&mut redis, "RPUSH c job;TXN.ONCE id 60;RPOPLPUSH c a"), "*3 :1 +OK $3 job");
-    assert_eq!(other.reply(), "*2 $1 a $3 job");
-    assert_eq!(redis.call("SET c 1 EX 600;WATCH c"), "+OK +OK");
-    assert_eq!(exec(&mut other, "RENAME c a"), "*1 +OK");
-    assert_eq!(exec(&mut redis, "RENAME a b"), "*-1");
-    assert!((590..=600).contains(&redis.call("TTL a")[1..].parse().unwrap()));
-
-    redis.call("SETRANGE c 1100000 x");
-    for (body, reason) in [
-        ("RENAME c b", "limited to 1 MiB"),
-        ("RENAME a b;SETRANGE b 1100000 x", "limited to 1 MiB"),
-        ("RENAME a b;SETRANGE b 99999 x;LCS b b", "100 ms of work"),
-        ("SMOVE a b x;SSCAN b 0", "cannot scan"),
-    ] {
-        let reply = exec(&mut redis, &format!("DEL {{a}}s2;{body}"));
-        assert!(reply.starts_with(ABORTED) && reply.contains(reason), "{body}: {reply}");
-    }
-    assert_eq!(exec(&mut redis, "TXN.ONCE id 60;RENAME c b"), "*-1", "the guard comes first");
-    assert_eq!(redis.call("EXISTS a;EXISTS b;EXISTS {a}s2"), ":1 :0 :1");
-}
-
-/// Returns the replies, then the values, then the keyspace notifications. The tags `b`, `c` and `a` are those of the
-/// groups 0, 2000 and 2001 once the slots are divided.
-fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
-    let [mut redis, mut subscriber] = [(); 2].map(|()| Redis::connect(addr));
-    assert_eq!(redis.call("FLUSHALL;SELECT 8"), "+OK +OK");
-    subscriber.call("PSUBSCRIBE __keyspace@*");
-    let bodies = [
-        "SET {a}t ohmytext EXAT 4000000000;SET {b}t mynewtext;RPUSH {a}l 3 1 2 4 5;HSET {c}h f 1 g 2",
-        "SADD {a}s 1 2 3;SADD {b}s 2 3 4;ZADD {a}z 1 x 2 y 3 z;ZADD {c}z 5 y 6 w;PFADD {a}p x y;PFADD {b}p y z",
-        "XADD {a}x 1-1 f v;XADD {c}x 2-2 f w;XGROUP CREATE {a}x g 0;XGROUP CREATE {c}x g 0;GEOADD {c}g 13 38 town",
-        "RENAME {a}t {c}t;EXPIRETIME {c}t;RENAME {a}t {c}t;RENAMENX {c}t {b}t;RENAMENX {c}h {a}h",
-        "COPY {c}t {a}t;COPY {a}l {b}t;COPY {a}h {b}h DB 9;COPY {a}h {b}h DB 0;SELECT 9;MOVE {b}h 8;SELECT 8",
-        "INCR {c}n;LMOVE {a}l {b}l LEFT RIGHT;RPOPLPUSH {a}l {c}l;LMOVE {a}l {b}t LEFT LEFT;LLEN {a}l;INCR {c}n",
-        "BLMOVE {b}none {a}l LEFT LEFT 0;BLPOP {b}none {a}l 0;BRPOP {b}none {c}none 0;LMPOP 2 {a}none {c}l LEFT",
-        "SMOVE {a}s {c}s 1;SMOVE {a}s {c}s 9;SUNION {c}s {a}none;SINTER {a}s {c}s;SDIFF {b}s {a}s",
-        "SUNIONSTORE {c}s2 {a}s {b}s;SINTERSTORE {a}s2 {b}s {c}s2;SDIFFSTORE {b}s {a}s {c}s2;SINTERCARD 2 {a}s {c}s2",
-        "ZUNIONSTORE {b}z 2 {a}z {c}z WEIGHTS 2 1;ZINTERSTORE {b}z2 2 {a}z {c}z;ZDIFFSTORE {c}z2 2 {a}z {c}z",
-        "ZUNION 2 {a}z {c}z WITHSCORES;ZINTER 2 {a}z {c}z WITHSCORES;ZDIFF 2 {a}z {c}z;ZINTERCARD 2 {a}z {c}z",
-        "ZRANGESTORE {a}z2 {b}z 1 2;ZMPOP 2 {b}none {a}z MIN;BZPOPMAX {b}none {c}z 0",
-        "MSETNX {a}m 1 {b}m 2;MSETNX {b}m 3 {c}m 4;MSETNX {a}m 1 {c}m;MGET {a}m {b}m {c}m;DEL {a}m {c}n",
-        "BITOP XOR {c}b {a}t {b}t;LCS {a}t {b}t;PFMERGE {c}p {a}p {b}p;PFCOUNT {a}p {b}p",
-        "XREAD STREAMS {a}x {c}x 0 0;XREADGROUP GROUP g me STREAMS {a}x {c}x > >;XREAD BLOCK 0 STREAMS {a}x {c}x $ $",
-        "SORT {a}l DESC STORE {c}l2;GEOSEARCHSTORE {a}g {c}g FROMLONLAT 13 38 BYRADIUS 1 km;RENAME {a}x {b}x",
-    ];
-    let mut seen = Vec::from_iter(bodies.map(|body| exec(&mut redis, body)));
-    redis.call("HELLO 3");
-    seen.push(exec(&mut redis, "SUNION {c}s {a}none;ZUNION 2 {a}z {c}z WITHSCORES;RPOPLPUSH {a}none {c}l"));
-    seen.iter().for_each(|reply| assert!(reply.starts_with('*'), "{reply}"));
-
-    let keys = redis.call("KEYS *");
-    for key in BTreeSet::from_iter(keys.split(' ').filter(|word| word.starts_with('{'))) {
-        let reads = "EXPIRETIME _;GET _;SORT _ ALPHA;LRANGE _ 0 -1;ZRANGE _ 0 -1 WITHSCORES;HMGET _ f g;XRANGE _ - +;\
-                     XPENDING _ g";
-        seen.push(format!("{key}: {}", redis.call(&reads.replace('_', key))));
-    }
-    redis.call("SET last 1");
-    let mut events =
-        Vec::from_iter(std::iter::repeat_with(|| subscriber.reply()).take_while(|it| !it.contains("last")));
-    // The groups do not agree on an order.
-    events.sort();
-    [seen, events].concat()
+    assert!(stat("triune_cache_votes_total") >= 2.0 && stat("triune_cache_holds") == 0.0);
 }
 
 #[test]

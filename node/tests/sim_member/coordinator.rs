@@ -1,9 +1,8 @@
-//! The coordinator of one `RENAME` across two data groups. The test plays the groups, for the cases that no checker sees.
+//! The coordinator of one `MSET` across two data groups. The test plays the groups, for the cases that no checker sees.
 
 use triune_cache::acl::Rules;
 use triune_cache::partition::Routing;
-use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_cache::testing::{Durable, Stamp};
+use triune_cache::store::{CacheReply, Op};
 use triune_cache::txn::{Step, Txn};
 use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::Ops;
@@ -22,7 +21,7 @@ fn a_client_that_disconnects_releases_its_keys_and_commits_nothing() {
 }
 
 #[test]
-fn stale_copies_cost_an_attempt_until_the_time_is_up() {
+fn a_stale_vote_costs_an_attempt_until_the_time_is_up() {
     for seconds in [9, 10] {
         let (mut coordinator, _) = preparing();
         let aborts = calls(step(&mut coordinator, 0, vec![vote(), Err(RetryReason::Stale.into())]));
@@ -38,7 +37,7 @@ fn stale_copies_cost_an_attempt_until_the_time_is_up() {
 #[test]
 fn the_user_needs_the_permissions_for_the_command_and_no_others() {
     let (_, prepares) = preparing();
-    for (rules, is_denied) in [("~a ~c +rename", false), ("~c +rename", true), ("~* +@all -rename", true)] {
+    for (rules, is_denied) in [("~a ~c +mset", false), ("~c +mset", true), ("~* +@all -mset", true)] {
         let rules: Rules = rules.parse().unwrap();
         let denies = |call: &Call| matches!(written(call).1, Op::Txn(txn) if txn.denied_key(&rules).is_some());
         assert_eq!(prepares.iter().any(denies), is_denied, "{rules:?}");
@@ -47,25 +46,14 @@ fn the_user_needs_the_permissions_for_the_command_and_no_others() {
 
 /// Returns a coordinator that waits for the votes on these prepares.
 fn preparing() -> (Coordinator, Vec<Call>) {
-    let (mut replica, stamp) = (Durable::default(), Stamp { now_ms: 0, seed: 0 });
-
-    replica.commit(&Txn::new(vec![], vec![Step::set(8, "c".into(), "v".into(), None)], vec![]), true, stamp).unwrap();
     let mut transaction = Transaction::default();
-    transaction.push::<Txn>(Branch::Success, Step::command(8, &["RENAME", "c", "a"].map(Into::into)).unwrap());
+    transaction.push::<Txn>(Branch::Success, Step::command(8, &["MSET", "c", "1", "a", "1"].map(Into::into)).unwrap());
     let mut coordinator = Coordinator::new(transaction, Options::default(), 1, true);
     step(&mut coordinator, 0, Vec::new());
     let mut routing = Routing::default();
     routing.layout.map = routing.layout.map.spread(&[0, 2000, 2001].map(GroupId));
     let slots = CacheReply::Slots(Box::new(routing));
-    let copy = |call: Call| match call {
-        Call::Read { query, .. } => match query.get::<CacheStore>() {
-            Some(Query::Copies(keys)) => Ok(CacheReply::Copies(Box::new(replica.copies(keys.clone())))),
-            other => panic!("{other:?}"),
-        },
-        other => panic!("{other:?}"),
-    };
-    let copies = calls(step(&mut coordinator, 0, vec![Ok(slots)])).into_iter().map(copy).collect();
-    let prepares = calls(step(&mut coordinator, 0, copies));
+    let prepares = calls(step(&mut coordinator, 0, vec![Ok(slots)]));
     (coordinator, prepares)
 }
 

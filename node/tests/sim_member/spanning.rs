@@ -8,8 +8,7 @@
 //! 2. A value of the counter has one token, and a token one value. A rejected transaction has none.
 //! 3. Every call sees what any call had seen before it began, at whichever tag. So no read sees half a transaction.
 //! 4. A compare at one tag selects the branch at all tags.
-//! 5. Each write adds one element to the lists and one to the sets of the tags. Some also move elements, or the
-//!    counter, from tag to tag, with commands that run on copies. No element is lost or duplicated.
+//! 5. Each write adds one element to the lists and one to the sets of the tags. No element is lost or duplicated.
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
 //! 7. If it has a part in the key-value store, it sees the same token there.
 
@@ -31,9 +30,7 @@ use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Optio
 use crate::redis::Socket;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 10] = [
-    "commit of commands on copies",
-    "copies were stale",
+pub const SOMETIMES: [&str; 8] = [
     "client hung up while keys were held",
     "commit across groups in three log rounds",
     "compare failed across groups",
@@ -72,7 +69,6 @@ pub struct Driver {
     log_rounds: u32,
     tags: usize,
     writes: bool,
-    has_copied: bool,
     /// The value that its compare expects.
     expected: Option<u64>,
     count_min: u64,
@@ -174,19 +170,8 @@ impl SpanningClients {
         let options = Options { wait: WaitPolicy { timeout, ..WaitPolicy::default() }, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
         let (began, answers, tags) = (now, Vec::new(), tags.len());
-        let driver = Driver {
-            member,
-            coordinator,
-            began,
-            answers,
-            log_rounds: 0,
-            tags,
-            writes,
-            has_copied: false,
-            expected,
-            count_min,
-            is_last,
-        };
+        let driver =
+            Driver { member, coordinator, began, answers, log_rounds: 0, tags, writes, expected, count_min, is_last };
         self.drivers.insert(token, driver);
         Some(token)
     }
@@ -222,7 +207,6 @@ impl SpanningClients {
                 if let Next::Calls { calls, .. } = &next {
                     driver.answers = vec![None; calls.len()];
                     driver.log_rounds += u32::from(matches!(calls[0], Call::Write { .. }));
-                    driver.has_copied |= matches!(calls[..], [Call::Read { .. }, _, ..]);
                 }
                 self.drivers.insert(token, driver);
                 Ok(Some(next))
@@ -257,7 +241,6 @@ impl SpanningClients {
     ) -> Option<u64> {
         match answer.as_ref().err().and_then(RequestError::as_own) {
             Some(RetryReason::Locked) => counters.hit("prepare met a hold"),
-            Some(RetryReason::Stale) => counters.hit("copies were stale"),
             Some(RetryReason::Moved) => counters.hit("transaction met a moving slot"),
             _ => {}
         }
@@ -312,7 +295,7 @@ impl SpanningClients {
     }
 
     /// Both branches read first.
-    fn part(&mut self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
+    fn part(&self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
         let step = |text: String| {
             Step::command(DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
                 .unwrap()
@@ -321,24 +304,12 @@ impl SpanningClients {
         let mut reads = ["count", "writer"].map(|name| step(format!("MGET{}", all(name)))).to_vec();
         reads.extend(tags.iter().map(|tag| step(format!("LLEN {{{tag}}}list"))));
         reads.extend(tags.iter().map(|tag| step(format!("SCARD {{{tag}}}set"))));
-        // The sets have no element in common, so this adds no number to the replies.
-        if tags.len() > 1 && self.rng.below(4) == 0 {
-            reads.push(step(format!("SINTER{}", all("set"))));
-        }
         let mut success = reads.clone();
         if let Some(token) = token {
             success.extend(tags.iter().map(|tag| step(format!("INCR {{{tag}}}count"))));
             success.push(step(format!("MSET{}", all(&format!("writer {token}")))));
-            let ([from, to, _], earlier) = (<[&str; 3]>::try_from(tags).unwrap(), self.rng.below(token));
-            let moves = [
-                format!("LMOVE {{{from}}}list {{{to}}}list LEFT RIGHT"),
-                format!("SMOVE {{{from}}}set {{{to}}}set {token}; SMOVE {{{to}}}set {{{from}}}set {earlier}"),
-                format!("RENAME {{{from}}}count {{{to}}}spare; RENAME {{{to}}}spare {{{from}}}count"),
-            ];
-            success.push(step(format!("RPUSH {{{from}}}list {token}")));
-            success.push(step(format!("SADD {{{from}}}set {token}")));
-            let chosen = moves.iter().filter(|_| self.rng.below(4) == 0).flat_map(|commands| commands.split("; "));
-            success.extend(chosen.map(|command| step(command.into())));
+            success.push(step(format!("RPUSH {{{}}}list {token}", tags[0])));
+            success.push(step(format!("SADD {{{}}}set {token}", tags[1])));
         }
         let key = format!("{{{}}}count", tags[0]);
         let compare = expected.map(|count| Compare::new(DB, key.into(), Test::Equal, count.to_string().into()));
@@ -355,9 +326,6 @@ impl SpanningClients {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
-            Err(Error::Rejected(error)) if error == RetryReason::Stale.into() => {
-                return Ok(self.history.place(token, None)?);
-            }
             Err(Error::Rejected(RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))) => {
                 return Err(format!("unexpected {result:?}"));
             }
@@ -380,7 +348,6 @@ impl SpanningClients {
         if has_written {
             self.written_at = self.written_at.max(driver.began);
             counters.add("commit across groups in three log rounds", (driver.log_rounds == 3).into());
-            counters.add("commit of commands on copies", driver.has_copied.into());
         }
         counters.add("compare failed across groups", (committed.branch == Branch::Failure).into());
         let History { abandoned, counts, .. } = &mut self.history;

@@ -16,10 +16,6 @@
 //! aborts, and the later attempts lock the groups in ascending order and wait. A transaction therefore waits only for
 //! groups above those in which it has locks, and no cycle can form.
 //!
-//! If a single command, such as `RENAME`, needs keys of several groups, a copying phase follows locating: the
-//! coordinator reads those keys and runs the command on the copies ([`Shares::run_on_copies`]). The votes confirm that
-//! the keys have not changed.
-//!
 //! `shell.rs` makes the calls and reads the clocks.
 
 use std::any::TypeId;
@@ -90,7 +86,6 @@ type CallResult = Result<(Header, Reply), RequestError>;
 enum Phase {
     Ready,
     Locating,
-    Copying(Box<dyn Shares>),
     /// Phase 1, with the groups that were asked in this round.
     Preparing(Attempt, Vec<GroupId>),
     /// The commit point. There is no attempt if locating was skipped and the whole transaction is one entry of group 0.
@@ -149,7 +144,6 @@ impl Coordinator {
         match mem::replace(&mut self.phase, Phase::Ready) {
             Phase::Ready => self.begin(now),
             Phase::Locating => self.on_located(now, responses.remove(0)),
-            Phase::Copying(shares) => self.on_copies(now, shares, responses),
             Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(responses)),
             Phase::Deciding(attempt) => self.on_decision(now, attempt, responses.remove(0)),
             Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, responses),
@@ -166,7 +160,7 @@ impl Coordinator {
     pub fn abandon(&mut self) -> bool {
         self.is_abandoned = true;
         match &self.phase {
-            Phase::Ready | Phase::Locating | Phase::Copying(_) => false,
+            Phase::Ready | Phase::Locating => false,
             Phase::Deciding(attempt) => attempt.as_ref().is_some_and(|attempt| !attempt.votes.is_empty()),
             Phase::Preparing(..) | Phase::Committing(..) | Phase::Aborting(_) => true,
         }
@@ -182,25 +176,10 @@ impl Coordinator {
     fn on_located(&mut self, now: Now, answer: CallResult) -> Next {
         let (at, splitter) = self.split_part.expect("only a split part is located");
         let op = self.ops.get(at).expect("the part has an operation");
-        let shares = match answer.and_then(|(_, located)| splitter.split(op, located)) {
-            Ok(shares) => shares,
-            Err(error) => return self.retry(now, definite(error)),
-        };
-
-        let reads = shares.reads();
-        if reads.is_empty() {
-            return self.begin_attempt(now, shares);
+        match answer.and_then(|(_, located)| splitter.split(op, located)) {
+            Ok(shares) => self.begin_attempt(now, shares),
+            Err(error) => self.retry(now, definite(error)),
         }
-        self.phase = Phase::Copying(shares);
-        Next::Calls { calls: reads, timeout: self.time_left(now) }
-    }
-
-    fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, responses: Vec<CallResult>) -> Next {
-        match responses.into_iter().map(|answer| answer.map(|(_, reply)| reply)).collect() {
-            Ok(replies) => shares.run_on_copies(replies, now.log_ms, self.ids.draw()),
-            Err(error) => return self.retry(now, definite(error)),
-        }
-        self.begin_attempt(now, shares)
     }
 
     fn begin_attempt(&mut self, now: Now, shares: Box<dyn Shares>) -> Next {
@@ -402,8 +381,8 @@ impl Coordinator {
             }
             // The attempt has missed its deadline. Allow more time, or on slow disks every attempt would miss it.
             RetryReason::Late => self.lock_ms = (2 * self.lock_ms).min(Prepare::LOCK_MS_MAX / 2),
-            // Another client has changed a copied key. The pause is random, or the competing clients would collide
-            // again.
+            // Another client has changed a key of a script. The pause is random, or the competing clients would
+            // collide again.
             RetryReason::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
             RetryReason::Moved | RetryReason::Paused | RetryReason::NoLeader => {}
         }

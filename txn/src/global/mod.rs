@@ -50,10 +50,6 @@
 //! 5. A transaction waits for keys only in groups above those in which it has locks, so there is no deadlock.
 //! 6. If the coordinator stops, the leaders finish the transaction from their own replicas of group 0.
 //!
-//! A single step that needs keys of several groups runs at the coordinator, on copies, before phase 1. Each group's
-//! vote validates its copies, and the branch then stores the results. If a key has changed, the coordinator starts
-//! again.
-//!
 //! # The other protocols of this crate
 //! Two-phase commit blocks when the coordinator's log is unreachable. The modules `three_phase`, `e3pc` and
 //! `paxos_commit` each solve that for sites with a single disk. Here every log is replicated already, so the protocol

@@ -40,12 +40,6 @@ pub type ForwardedCall = Pin<Box<dyn Future<Output = Result<(Header, Reply), Req
 pub trait Shares: fmt::Debug + Send {
     /// Lists the groups that have a share, in ascending order. There is at least one.
     fn groups(&self) -> Vec<GroupId>;
-    /// Returns the reads that copy the keys of the steps that need several groups together. Usually there are
-    /// none.
-    fn reads(&self) -> Vec<Call>;
-    /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
-    /// carry the writes, and a group whose keys have changed meanwhile fails with [`RetryReason::Stale`].
-    fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64);
     /// Returns a group's share. With `prepare`, the operation only locks the keys and votes.
     fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
     /// Extracts the vote from the reply to a prepare. Returns `None` for any other reply.
@@ -118,8 +112,8 @@ pub enum RetryReason {
     /// Locate the keys again.
     #[error("a key is in another group")]
     Moved,
-    /// Copy the keys again.
-    #[error("other clients keep changing the keys of a command that needs several groups; give them the same hash tag")]
+    /// Run the scripts again.
+    #[error("other clients keep changing the keys that a script of the transaction uses")]
     Stale,
     /// Allow more time.
     #[error("the transaction missed its deadline")]

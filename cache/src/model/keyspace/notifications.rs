@@ -4,7 +4,6 @@
 //! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
 //! events names them itself.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -20,8 +19,7 @@ pub struct EventClasses(u16);
 /// One keyspace notification: an event on a key.
 #[derive(Debug)]
 pub(crate) struct Notification {
-    /// An [`Event`]. Its name is owned if it comes from the log.
-    pub(crate) event: (char, Cow<'static, str>),
+    pub(crate) event: Event,
     pub(crate) db: u8,
     pub(crate) key: Bytes,
 }
@@ -91,24 +89,13 @@ impl Keyspace {
     #[inline(never)]
     fn add_notification(&mut self, event: Event, db: u8, key: &[u8]) {
         // Databases from `DATABASES` on are internal, and clients must not see their keys.
-        if db < DATABASES && self.notifications.wanted.has(event.0) {
-            self.push_notification(Notification {
-                event: (event.0, event.1.into()),
-                db,
-                key: Bytes::copy_from_slice(key),
-            });
+        if db < DATABASES && self.notifications.wanted.has(event.0) && self.notifications.bytes < BYTES_MAX {
+            self.notifications.bytes += key.len() + size_of::<Notification>();
+            self.notifications.list.push(Notification { event, db, key: Bytes::copy_from_slice(key) });
         }
         // `BITFIELD` writes several times, but has one event.
         if event.1 == "setbit" {
             self.notifications.current = None;
-        }
-    }
-
-    /// Adds a notification whatever its class, or drops it if the list is full.
-    pub(crate) fn push_notification(&mut self, notification: Notification) {
-        if self.notifications.bytes < BYTES_MAX {
-            self.notifications.bytes += notification.key.len() + size_of::<Notification>();
-            self.notifications.list.push(notification);
         }
     }
 }

@@ -13,7 +13,6 @@
 use std::collections::BTreeSet;
 use std::mem;
 
-use bytes::Bytes;
 use prost::Message;
 
 use super::export_stream::ExportStream;
@@ -293,12 +292,6 @@ impl Keyspace {
             export_stream.changed.insert((db, key.clone()));
         }
         export_stream.large[db].insert(key, large);
-    }
-
-    /// Encodes these keys for [`Self::unpack`], which deletes those that are missing here.
-    pub(crate) fn pack_all<'a>(&self, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> Bytes {
-        let packed = keys.map(|(db, key)| self.pack(db, key.to_vec(), now_ms).encode_length_delimited_to_vec());
-        packed.collect::<Vec<_>>().concat().into()
     }
 
     /// Encodes a key without its expired fields. A key that is missing or has expired becomes a deletion.

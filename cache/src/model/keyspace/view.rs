@@ -472,7 +472,7 @@ impl View<'_> {
 
     /// Shortens the life of a key that was just written, if its value is suspect (`marks.rs`).
     #[inline]
-    pub(crate) fn limit_lifetime(&mut self, key: &[u8], scope: WriteScope) {
+    pub(super) fn limit_lifetime(&mut self, key: &[u8], scope: WriteScope) {
         if !self.keyspace.accounting.marks.by_key.is_empty() {
             self.apply_mark(key, scope);
         }

@@ -9,10 +9,8 @@ use triune_txn::global::Vote;
 use super::Finished;
 use crate::model::partition::{Ownership, Routing, StepResult};
 use crate::store::txn::TxnId;
-use crate::store::txn::{self, Copies, Txn};
-use crate::{
-    Batch, Budget, ChangedKeys, Classes, Loan, MarkedKey, Policy, Publication, ReadyKey, Replies, Stats, Watch,
-};
+use crate::store::txn::{self, Txn};
+use crate::{Batch, Budget, ChangedKeys, Classes, Loan, MarkedKey, Policy, Publication, ReadyKey, Replies, Stats};
 
 /// A request that a replica serves without a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +26,6 @@ pub enum Query {
     Ownership,
     /// In group 0, returns the newest layout that this member knows, of any group.
     Slots,
-    /// Copies these keys, for a transaction that has a command with keys in several groups.
-    Copies(Vec<Watch>),
     /// In group 0, returns the function libraries unless they have the version `known`.
     Catalog { known: u64 },
     /// Acquires or releases the [`Loan`]. It changes only the leader's local state, so it bypasses the log like a read.
@@ -67,8 +63,6 @@ pub enum CacheReply {
     Ownership(Box<Ownership>),
     /// The response to [`Query::Slots`].
     Slots(Box<Routing>),
-    /// The response to [`Query::Copies`].
-    Copies(Box<Copies>),
     /// The response to [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known
     /// one.
     Catalog(u64, Option<Bytes>),

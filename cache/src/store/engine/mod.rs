@@ -303,7 +303,7 @@ impl Engine for CacheStore {
                 return Ok(Some(CacheReply::Replies(Replies::default())));
             }
             Query::Batch { .. } => self.durable.is_lent() || self.budget == Budget(0),
-            Query::Versions { .. } | Query::Copies(_) | Query::Catalog { .. } => self.durable.is_lent(),
+            Query::Versions { .. } | Query::Catalog { .. } => self.durable.is_lent(),
             Query::Stats | Query::Ownership | Query::Slots | Query::Loan(_) => false,
         };
         if must_wait {
@@ -654,11 +654,6 @@ impl CacheStore {
                 }
                 CacheReply::Slots(routing)
             }
-            Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
-                return Err(rejection(TxnError::NoSuchDatabase));
-            }
-            // A command with keys in several groups, such as `RENAME`, runs at the client's member on these copies.
-            Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
             Query::Stats => CacheReply::Stats(Box::new(durable.stats())),
             Query::Catalog { known } => {
                 let (version, encoded) = self.durable.catalog(known);

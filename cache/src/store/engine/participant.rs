@@ -2,8 +2,8 @@
 //!
 //! The coordinator in `triune_txn::global` calls this file. It reads the slot map, has the transaction split into one
 //! share for each group that has a key of it, prepares and commits the shares, and has their results merged. A step can
-//! split into several parts, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`, runs on
-//! copies of its keys: see [`Optimistic`].
+//! split into several parts, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`, needs
+//! all its keys in one group.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -21,8 +21,7 @@ use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, rejection};
 use crate::model::partition::{Routing, SlotMap};
 use crate::slot;
-use crate::store::durable::Stamp;
-use crate::store::txn::{Optimistic, Prepare, Step, StepResult, Txn, TxnError};
+use crate::store::txn::{Prepare, Step, StepResult, Txn, TxnError};
 
 impl Participant for Txn {
     type Step = Step;
@@ -77,8 +76,7 @@ struct BySlot;
 #[derive(Debug)]
 struct SlotShares {
     shares: BTreeMap<GroupId, Txn>,
-    optimistic: Optimistic,
-    /// Each step of the whole transaction, with the groups that run its parts. There are none if it runs on copies.
+    /// Each step of the whole transaction, with the groups that run its parts.
     success: Vec<(Step, Vec<GroupId>)>,
     failure: Vec<(Step, Vec<GroupId>)>,
 }
@@ -119,8 +117,7 @@ impl SlotShares {
         let failure = mem::take(&mut txn.failure);
         // What is left of `txn` are the options, which all shares have in common.
         let blank = || txn.clone();
-        let optimistic = Optimistic::new(map.clone(), routing.layout.classes(), txn.resp3);
-        let mut all = Self { shares: BTreeMap::new(), optimistic, success: Vec::new(), failure: Vec::new() };
+        let mut all = Self { shares: BTreeMap::new(), success: Vec::new(), failure: Vec::new() };
 
         for compare in compares {
             all.shares.entry(map.group_of(slot(compare.key()))).or_insert_with(blank).compares.push(compare);
@@ -131,10 +128,6 @@ impl SlotShares {
         all.success = all.distribute(Branch::Success, success, map, &txn)?;
         all.failure = all.distribute(Branch::Failure, failure, map, &txn)?;
 
-        // A group whose keys are only copied must still validate and write them.
-        for (group, _) in all.optimistic.wanted() {
-            all.shares.entry(group).or_insert_with(blank);
-        }
         // Only the groups that have got a script need speculative execution.
         for share in all.shares.values_mut() {
             let scripts = share.scripts.take();
@@ -160,24 +153,13 @@ impl SlotShares {
         map: &SlotMap,
         blank: &Txn,
     ) -> Result<Vec<(Step, Vec<GroupId>)>, TxnError> {
-        let parts = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
-        // The copies would be made without the scripts' writes, and the scripts would not see the copies'.
-        if blank.scripts.is_some() && parts.iter().any(Vec::is_empty) {
-            return Err(TxnError::ScriptAcrossGroups);
-        }
-        // A step without parts could not be split. It runs on copies, and so do the steps that share a key with it.
-        let spanning = parts.iter().enumerate().filter(|(_, parts)| parts.is_empty()).map(|(at, _)| at);
-        let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
-
         let mut distributed = Vec::new();
-        for (at, (step, parts)) in steps.into_iter().zip(parts).enumerate() {
+        for step in steps {
             let mut groups = Vec::new();
-            if !on_copies.contains(&at) {
-                for (group, part) in parts {
-                    let share = self.shares.entry(group).or_insert_with(|| blank.clone());
-                    Participant::steps(share, branch).push(part);
-                    groups.push(group);
-                }
+            for (group, part) in step.split(map)? {
+                let share = self.shares.entry(group).or_insert_with(|| blank.clone());
+                Participant::steps(share, branch).push(part);
+                groups.push(group);
             }
             distributed.push((step, groups));
         }
@@ -190,26 +172,9 @@ impl Shares for SlotShares {
         self.shares.keys().copied().collect()
     }
 
-    fn reads(&self) -> Vec<Call> {
-        // The copies may be stale, because each group checks their versions when it votes.
-        let read =
-            |(group, keys): (_, &[_])| Call::read_local::<CacheStore>(Query::Copies(keys.to_vec())).in_group(group);
-        self.optimistic.wanted().map(read).collect()
-    }
-
-    fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64) {
-        let copies = |reply: Reply| match reply.downcast() {
-            Some(CacheReply::Copies(copies)) => *copies,
-            other => unreachable!("unexpected response {other:?}"),
-        };
-        self.optimistic.run(&Vec::from_iter(replies.into_iter().map(copies)), Stamp { now_ms, seed });
-    }
-
     fn op(&self, group: GroupId, prepare: Option<global::Prepare>) -> store::Op {
         let prepare = prepare.map(|global::Prepare { id, deadline_ms, waits }| Prepare { id, deadline_ms, waits });
-        // The writeback has the values that the steps on copies have produced for this group.
-        let writeback = self.optimistic.writeback(group);
-        Txn { prepare, writeback, ..self.shares.get(&group).cloned().unwrap_or_default() }.into_op()
+        Txn { prepare, ..self.shares.get(&group).cloned().unwrap_or_default() }.into_op()
     }
 
     fn vote(&self, reply: Reply) -> Option<Vote> {
@@ -223,16 +188,11 @@ impl Shares for SlotShares {
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply> {
         let results = replies.into_iter().map(|(group, reply)| Some((group, Txn::results(reply)?.into_iter())));
         let mut results: BTreeMap<_, _> = results.collect::<Option<_>>()?;
-        let mut from_copies = self.optimistic.results(branch == Branch::Success).iter();
         let steps = if branch == Branch::Success { &self.success } else { &self.failure };
 
         // Each group's results are in the order in which its parts were added.
         let mut merged = Vec::new();
         for (step, groups) in steps {
-            if groups.is_empty() {
-                merged.push(from_copies.next()?.clone());
-                continue;
-            }
             let mut parts = Vec::new();
             for group in groups {
                 parts.push(results.get_mut(group)?.next()?);

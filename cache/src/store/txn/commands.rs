@@ -3,8 +3,6 @@
 //! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the durable steps of a
 //! branch into a [`Batch`] of commands, and reads their results from its replies.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use triune_transport::GroupId;
 
@@ -74,11 +72,11 @@ impl Step {
     /// Returns the steps that represent this one, each with the group that must run it. See also [`Self::merge`].
     ///
     /// `DEL`, `UNLINK`, `INVALIDATE`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need
-    /// several groups. For any other command that does, the list is empty.
-    /// It must run on copies of its keys.
+    /// several groups.
     ///
     /// # Errors
     /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
+    /// [`TxnError::StepAcrossGroups`] if any other command, or a script, names keys of several groups.
     pub fn split(&self, map: &SlotMap) -> Result<Vec<(GroupId, Self)>, TxnError> {
         let request = self.request();
         if request.as_ref().is_some_and(|(command, args)| command.reaches_any_key(args))
@@ -93,7 +91,7 @@ impl Step {
             return Ok(vec![(first, self.clone())]);
         }
 
-        let Some(args_per_key) = request.and_then(|(command, _)| command.args_per_key()) else { return Ok(Vec::new()) };
+        let args_per_key = request.and_then(|(command, _)| command.args_per_key()).ok_or(TxnError::StepAcrossGroups)?;
         let (name, operands) = self.args.split_at(1);
         let part = |operands: &[Bytes]| {
             let step = Self { db: self.db, args: [name, operands].concat(), ..Self::default() };
@@ -154,14 +152,6 @@ impl Step {
         let existed = !matches!(&*reply, b"" | b":0\r\n" | b"$-1\r\n" | b"_\r\n");
         let header_end = reply.iter().position(|byte| *byte == b'\n').filter(|_| existed && reply.starts_with(b"$"));
         StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
-    }
-
-    /// The databases in which the step can use its keys. For `MOVE` and `COPY`, any number among the options may be
-    /// one.
-    pub(super) fn databases(&self) -> BTreeSet<u32> {
-        let names_another = self.request().is_some_and(|(command, _)| matches!(command.name, "move" | "copy"));
-        let options = self.args.iter().skip(2).filter(|_| names_another);
-        options.filter_map(|option| parse_int(option)?.try_into().ok()).chain([self.db]).collect()
     }
 
     pub(super) fn is_command(&self) -> bool {

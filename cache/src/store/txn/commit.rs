@@ -3,7 +3,6 @@
 //! The store calls `compares_hold`, `check` and then `resume_commit`. A replica runs only the steps on durable
 //! databases. The leader has put the results for the memory class into the entry.
 //!
-//! A writeback has the values from commands with keys in several groups, which the client's member has run on copies.
 //! If a branch has scripts, the leader has run its durable steps, and a replica replays only their writes.
 //!
 //! All rejections come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
@@ -140,12 +139,6 @@ impl Durable {
 
         // A limit of 0 means none. Writes may exceed any other by the headroom, while the leader evicts.
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
-        if let Some(writeback) = &txn.writeback {
-            writeback.check(txn, succeeded, keyspace, now_ms)?;
-            if is_full && writeback.writes(succeeded).adds_data {
-                return Err(TxnError::OutOfMemory);
-            }
-        }
         if let Some(outcome) = txn.script_outcome(succeeded) {
             // The leader's speculation has checked the work of the scripts.
             if is_full && outcome.writes.adds_data() {
@@ -175,6 +168,7 @@ impl Durable {
     ///
     /// # Errors
     /// Exactly when [`Self::check`] fails.
+    #[cfg(feature = "testing")]
     pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
         self.check(txn, succeeded, stamp.now_ms)?;
         let mut commit = Commit::new(txn.clone(), succeeded, stamp, ReplyPolicy::Collect);
@@ -195,19 +189,6 @@ impl Durable {
             }
             *has_begun = true;
             self.mark_memory_keys(txn, *succeeded, *stamp);
-        }
-
-        if let Some(writeback) = &txn.writeback {
-            let writes = writeback.writes(*succeeded);
-            if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
-                return false;
-            }
-            let keyspace = self.advance(*stamp);
-            writeback.revoke_fills(keyspace);
-            writeback.mark_invalidated_keys(txn, keyspace, stamp.now_ms);
-            writeback.store(writes, keyspace, txn.freshness(), stamp.now_ms);
-            // The other steps may pause, and this must not happen again when they resume.
-            txn.writeback = None;
         }
 
         if let Some(Commands { execution, .. }) = commands {
@@ -257,6 +238,3 @@ fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<
     };
     positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
 }
-
-/// The cost of storing one byte of a writeback, in the unit of [`Budget`]. It is the same in a slot migration.
-const UNPACKING_PER_BYTE: u64 = 64;

@@ -13,11 +13,10 @@
 //! Wherever a function takes `succeeded`, true selects the success branch and false the failure branch.
 //!
 //! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
-//! `optimistic.rs` has the commands whose own keys lie in several groups, and `scripts.rs` has Lua and `PUBLISH`.
+//! `scripts.rs` has Lua and `PUBLISH`.
 
 mod commands;
 mod commit;
-mod optimistic;
 mod preview;
 mod scripts;
 
@@ -25,8 +24,6 @@ use bytes::Bytes;
 use triune_transport::GroupId;
 
 pub use self::commit::Commit;
-pub(crate) use self::optimistic::Optimistic;
-pub use self::optimistic::{Copies, Writeback};
 use self::preview::{Memory, Part};
 pub use self::scripts::Scripts;
 pub(crate) use self::scripts::SpeculativeResult;
@@ -85,9 +82,6 @@ pub struct Txn {
     /// Set if other groups have keys of the transaction too. The entry then only locks these keys and votes.
     #[prost(message, optional, tag = "15")]
     pub prepare: Option<Prepare>,
-    /// Set if some steps of the transaction have run on copies of this group's keys. They are not in the branches.
-    #[prost(message, optional, boxed, tag = "16")]
-    pub writeback: Option<Box<Writeback>>,
     /// The [revision](crate::Batch::REVISION) of the commands.
     #[prost(uint32, tag = "17")]
     pub revision: u32,
@@ -266,19 +260,9 @@ pub enum TxnError {
     /// Use commands that name their keys.
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
-    /// A key has changed since a script has used it, or since it was copied for a command with keys in several groups.
-    /// Retry.
+    /// A key has changed since a script has used it. Retry.
     #[error("a cache key has changed since it was read; try again")]
     Stale = 23,
-    /// Give the keys of the command one hash tag.
-    #[error(
-        "commands with keys in several groups run on copies, which are limited to 1 MiB and about 100 ms of work; \
-         give the keys the same hash tag"
-    )]
-    CopiesTooLarge = 24,
-    /// Scan the key outside the transaction.
-    #[error("a transaction cannot scan a key and also use it in a command with keys in several groups")]
-    ScanOfCopy = 25,
     /// A script was stopped or has exceeded a limit, or an [unattended](Scripts::unattended) one has ended with an
     /// error. Correct it.
     #[error("a script has failed, and nothing was changed")]
@@ -287,14 +271,8 @@ pub enum TxnError {
     #[error("this branch of the transaction cannot have scripts")]
     ScriptNotAllowed = 27,
     /// Give the keys of each command and script one hash tag.
-    #[error(
-        "in a transaction with scripts, the keys of one script or command must be in one group; give them the same \
-         hash tag"
-    )]
-    ScriptAcrossGroups = 28,
-    /// Fill the key outside the transaction.
-    #[error("a transaction cannot fill a key and also use it in a command with keys in several groups")]
-    FillOfCopy = 29,
+    #[error("the keys of one command or script must be in one group; give them the same hash tag")]
+    StepAcrossGroups = 28,
 }
 
 impl Txn {
@@ -325,10 +303,9 @@ impl Txn {
     /// or another step represents. For a forbidden command without keys, it returns the command's name.
     pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !rules.allows(&[b"get", key]));
-        let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
         compared
             .or_else(|| self.watches.iter().map(|watch| &watch.key).find(|key| !rules.allows(&[b"watch", key])))
-            .or_else(|| self.all_steps().chain(on_copies).find_map(|step| step.denied_key(rules)))
+            .or_else(|| self.all_steps().find_map(|step| step.denied_key(rules)))
     }
 
     /// Iterates over the keys of both classes, without their databases. A key may repeat.
@@ -344,15 +321,12 @@ impl Txn {
 
     /// Whether a branch sets a key, or has another command that may add data.
     pub(crate) fn adds_data(&self) -> bool {
-        self.all_steps().any(Step::adds_data)
-            || self.scripts_add_data()
-            || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
+        self.all_steps().any(Step::adds_data) || self.scripts_add_data()
     }
 
     /// Whether no branch can change a key. Scripts count as writes, because they have not run yet.
     pub(crate) fn only_reads(&self) -> bool {
-        let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
-        self.scripts.is_none() && self.all_steps().chain(on_copies).all(Step::only_reads)
+        self.scripts.is_none() && self.all_steps().all(Step::only_reads)
     }
 
     /// The memory-class keys that `WATCH` and `GET` examine. Those that are bound to the key-value store (`cache.bind`)
@@ -372,18 +346,13 @@ impl Txn {
         let steps = self.all_steps().flat_map(|step| step.keys().map(|key| (step.db, key)));
         let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
         let compared = self.compares.iter().map(|compare| (compare.db, &compare.key));
-        compared.chain(watched).chain(steps).chain(self.copied()).chain(self.keys_of_scripts())
-    }
-
-    /// Iterates over the keys whose copies the writeback validates.
-    fn copied(&self) -> impl Iterator<Item = (u32, &Bytes)> {
-        self.writeback.iter().flat_map(|writeback| &writeback.reads).map(|read| (read.db, &read.key))
+        compared.chain(watched).chain(steps).chain(self.keys_of_scripts())
     }
 
     fn databases(&self) -> impl Iterator<Item = u32> {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
         let steps = self.all_steps().filter(|step| !step.is_publish()).map(|step| step.db);
-        guards.chain(steps).chain(self.copied().map(|(db, _)| db))
+        guards.chain(steps)
     }
 
     const fn freshness(&self) -> Freshness {

@@ -33,9 +33,9 @@ impl Clients {
     }
 }
 
-/// A transaction can divide most commands among the groups, but no script, and no command on all keys.
+/// A transaction divides a command among the groups only if it treats its keys independently, as `MGET` does.
 fn is_cross_slot_in_multi(command: &Command, args: &[&[u8]]) -> bool {
-    command.reaches_any_key(args) || (command.runs_script() && command.needs_several_slots(args))
+    command.reaches_any_key(args) || (command.args_per_key().is_none() && command.needs_several_slots(args))
 }
 
 fn count(counters: &mut Counters, example: &'static str, requests: u64) {

@@ -85,13 +85,14 @@ fn traceparent_of(args: &[Bytes]) -> Option<Bytes> {
     }
 }
 
-/// Whether a command of the cache can reach keys of other groups that it does not name, or is a script that names keys
-/// of several.
+/// Whether a command of the cache can reach keys of other groups that it does not name, or names keys of several and
+/// cannot be divided among them.
 pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -> bool {
-    if command.runs_script() {
-        return group_of_keys(map, command, args).is_err();
+    if command.reaches_any_key(args) {
+        return map.sole_group() != Some(FIRST_GROUP);
     }
-    command.reaches_any_key(args) && map.sole_group() != Some(FIRST_GROUP)
+    let runs_in_one_group = command.runs_script() || (command.is_data() && command.args_per_key().is_none());
+    runs_in_one_group && group_of_keys(map, command, args).is_err()
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.

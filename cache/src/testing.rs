@@ -79,7 +79,7 @@ pub use crate::store::txn::Commit;
 
 /// Estimates the work of a command that runs next, in the unit of [`Budget`](crate::Budget).
 pub fn estimate(keyspace: &Keyspace, call: Call<'_>) -> u64 {
-    crate::store::durable::cost_of(keyspace, call, crate::Batch::REVISION).total()
+    crate::store::durable::cost_of(keyspace, call).total()
 }
 
 /// The user table as the server sees it, and the changes that it requests.

@@ -112,7 +112,7 @@ fn forwarded_requests() -> Vec<Vec<u8>> {
         DurableRequest::TryRead(Batch::default()),
         DurableRequest::Versions(2, vec!["key".into()]),
         DurableRequest::Stats,
-        DurableRequest::Step(Step::Obsolete(2)),
+        DurableRequest::Step(Step::DeleteOrphans(2)),
         DurableRequest::Txn(Box::new(prepare)),
     ];
     requests.map(|request| encode_to_owner(ToOwner::Request(Request::new(1, request)))).into()

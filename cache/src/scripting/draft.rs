@@ -274,7 +274,7 @@ impl Draft {
 
     fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.record_reads(keyspace, call);
-        let estimate = cost_of(keyspace, call, Batch::REVISION);
+        let estimate = cost_of(keyspace, call);
         self.check_short(estimate.total())?;
         if call.command.may_change_keyspace() {
             let mut seeds = self.seeds;

@@ -283,7 +283,7 @@ fn a_string_cannot_outgrow_a_row() {
 }
 
 #[test]
-fn a_string_grows_beyond_32_mib_except_in_an_entry_of_revision_7() {
+fn a_string_grows_beyond_32_mib() {
     let mut replica = Replica::default();
     replica.run("SETRANGE k 33554431 x");
     for (command, reply) in [
@@ -292,8 +292,6 @@ fn a_string_grows_beyond_32_mib_except_in_an_entry_of_revision_7() {
         ("SETBIT k 268435472 1", ":0"),
         ("BITFIELD k SET u8 #33554435 1", "*1 :0"),
     ] {
-        let old = replica.state.apply(&Batch { revision: 7, ..batch(command) }, STAMP, ReplyPolicy::Collect);
-        assert!(old.bytes.starts_with(b"-LIMIT"), "{command}");
         assert_eq!(replica.run(command), reply);
     }
 }

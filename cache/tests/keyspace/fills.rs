@@ -224,14 +224,3 @@ fn a_miss_never_becomes_a_long_read() {
     assert!(replica.state.resume(&mut execution, &mut { Budget::UNLIMITED }));
     token_of(&readable(&execution.into_replies().bytes));
 }
-
-#[test]
-fn an_entry_of_an_earlier_revision_gets_the_errors_that_it_got_then() {
-    let mut replicas = Replicas::new();
-    for command in [MISS, "FILL.SET k 0 v", "FILL.CANCEL k 0"] {
-        let replies = replicas.apply(&Batch { revision: 8, ..batch(command) });
-        let error = "-ERR fill tokens exist only in the databases that --cache-memory-databases names";
-        assert_eq!(readable(&replies.bytes), error);
-    }
-    assert_eq!(replicas.own.state.digest(), 0);
-}

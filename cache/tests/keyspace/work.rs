@@ -155,14 +155,11 @@ fn a_walk_over_the_keys_pays_for_their_names() {
 }
 
 #[test]
-fn an_entry_of_revision_7_keeps_its_estimate_of_keys() {
+fn a_transaction_that_walks_over_the_keys_is_not_rejected_for_their_values() {
     let mut replica = Replica::default();
     replica.run("SETRANGE large 2000000 x");
     replica.state.set_work_max(1_000_000);
-    for (revision, end) in [(7, End::TooMuchWork), (8, End::Complete)] {
-        let entry = Batch { revision, ..transaction("KEYS *; INCR n") };
-        assert_eq!(replica.state.apply(&entry, STAMP, ReplyPolicy::Collect).end, end);
-    }
+    assert_eq!(replica.state.apply(&transaction("KEYS *; INCR n"), STAMP, ReplyPolicy::Collect).end, End::Complete);
 }
 
 #[test]

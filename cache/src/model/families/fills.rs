@@ -18,7 +18,6 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
     let [key, lease_ms, wait_ms] = exactly(args)?;
     let lease_ms = int_within(lease_ms, 1..=DURATION_MS_MAX)?.cast_unsigned();
     let wait_ms = int_within(wait_ms, 0..=DURATION_MS_MAX)?.cast_unsigned();
-    require_support(cx)?;
     if let Some(value) = cx.db.string(key)? {
         cx.out.array(2);
         cx.out.bulk(value);
@@ -65,20 +64,10 @@ pub(crate) fn cancel(cx: &mut Context, args: Args) -> Result {
 
 /// Redeems the token. Replies whether it was live, and returns the same.
 fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
-    require_support(cx)?;
     let token = str::from_utf8(token).ok().and_then(|token| u64::from_str_radix(token, 16).ok());
     let was_live = cx.db.redeem_fill(key, FillToken(token.ok_or(Error::new("ERR invalid fill token"))?));
     cx.out.int(was_live.into());
     Ok(was_live)
-}
-
-/// Rejects a command from an old log with the error that it got then. Its length decides where a logged pipeline ends.
-fn require_support(cx: &Context) -> Result {
-    if cx.db.supports_fills() {
-        Ok(())
-    } else {
-        Err(Error::new("ERR fill tokens exist only in the databases that --cache-memory-databases names"))
-    }
 }
 
 const DURATION_MS_MAX: i64 = 3_600_000;

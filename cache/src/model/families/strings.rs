@@ -9,7 +9,7 @@ use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
-use crate::model::keyspace::{Entry, Keyspace};
+use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, Keyspace};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Writer};
 use crate::model::value::Value;
@@ -227,7 +227,7 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    if offset + bytes.len() > cx.db.durable_string_bytes_max() && cx.db.class() == Class::Durable {
+    if offset + bytes.len() > DURABLE_STRING_BYTES_MAX && cx.db.class() == Class::Durable {
         return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 64 MiB"));
     }
     // Without this check, a `SETRANGE` of 30 bytes with a large offset could take 512 MiB, whatever `maxmemory` is. A

@@ -33,8 +33,6 @@ pub(crate) enum FillMode {
     ReadOnly,
     /// A command in the mode `ReadOnly` would have got a token. Its reply is void, and its batch must be logged.
     NeedsLog,
-    /// The command is from the log of a release that had no tokens in durable databases.
-    Unsupported,
 }
 
 impl FillTable {

@@ -105,8 +105,6 @@ pub struct Keyspace {
     notifications: Notifications,
     /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
     pub(crate) stream_node_entries: u32,
-    /// [`DURABLE_STRING_BYTES_MAX`], or less while a command from the log of an earlier release runs.
-    pub(crate) durable_string_bytes_max: usize,
     /// Whether the running command has waited before. A value of another type at its key is then no error.
     pub(crate) has_blocked: bool,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
@@ -213,7 +211,6 @@ impl Keyspace {
             hasher: Hasher(seed),
             notifications: Notifications::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
-            durable_string_bytes_max: DURABLE_STRING_BYTES_MAX,
             has_blocked: false,
             no_touch: false,
             fill_mode: FillMode::Grant,

@@ -81,10 +81,6 @@ impl View<'_> {
         self.keyspace.stream_node_entries as usize
     }
 
-    pub(crate) fn durable_string_bytes_max(&self) -> usize {
-        self.keyspace.durable_string_bytes_max
-    }
-
     /// Whether this is a later attempt of a command that has blocked.
     pub(crate) fn has_blocked(&self) -> bool {
         self.keyspace.has_blocked
@@ -666,10 +662,6 @@ impl View<'_> {
     /// the selected database, so a command that writes to another one must call it.
     pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
-    }
-
-    pub(crate) fn supports_fills(&self) -> bool {
-        self.keyspace.fill_mode != FillMode::Unsupported
     }
 
     /// Requests the fill token of a missing key. A new token is made from `random`, and expires after `lease_ms`.

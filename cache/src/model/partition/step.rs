@@ -17,9 +17,6 @@ pub enum Step {
     /// In group 0: replaces the goal.
     #[prost(message, tag = "9")]
     SetGoal(SlotMap),
-    /// Has no effect. Release 0.3 logged it to spread the slots over this many groups, which in an opened log is one.
-    #[prost(uint32, tag = "2")]
-    Obsolete(u32),
     /// Adopts the layout, unless the group has a later one.
     #[prost(message, tag = "3")]
     Advance(Layout),
@@ -136,7 +133,7 @@ pub enum StepResult {
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Step", tags = "1, 3, 4, 5, 6, 7, 8, 9")]
     step: Option<Step>,
 }
 

@@ -44,10 +44,8 @@ pub(crate) struct Cost {
 }
 
 /// Upper bounds for what the earlier commands of a transaction will have done. A removal does not lower them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Forecast {
-    /// The revision of the batch. An old entry must get the estimates that it got when it was first applied.
-    revision: u32,
     /// By the hash of the key, whatever its database. A collision only raises the estimate.
     keys: BTreeMap<u32, Growth>,
     /// The new keys and their bytes.
@@ -123,10 +121,6 @@ impl Cost {
 }
 
 impl Forecast {
-    pub(super) fn new(revision: u32) -> Self {
-        Self { revision, keys: BTreeMap::new(), total: Size::default(), has_swapped: false }
-    }
-
     /// Estimates the next command, and records what it may add.
     pub(super) fn advance(&mut self, keyspace: &Keyspace, call: Call<'_>) -> Cost {
         let Call { command, args, .. } = call;
@@ -211,7 +205,7 @@ impl<'a> Estimate<'a> {
         let first = || self.first().size;
         let stored = |per_element| self.result().map_or(0, |(_, size)| size.cost(per_element));
         // The time to match a name grows with the pattern, and any argument may be the pattern.
-        let pattern = || args.iter().map(|arg| self.pattern_len(arg) as u64 / 8 + 1).max().unwrap_or(1);
+        let pattern = || args.iter().map(|arg| pattern_len(arg) as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
         match command.name {
             "swapdb" => {
@@ -437,7 +431,7 @@ impl<'a> Estimate<'a> {
         let Call { command, args, .. } = self.call;
         let up_to = |end: u64| Size {
             len: 0,
-            bytes: end.min(string_bytes_max(self.forecast.revision) as u64).saturating_sub(self.first().size.bytes),
+            bytes: end.min(DURABLE_STRING_BYTES_MAX as u64).saturating_sub(self.first().size.bytes),
         };
         match command.name {
             "setrange" => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
@@ -557,14 +551,6 @@ impl<'a> Estimate<'a> {
         Size { len: count, bytes } + total.part(count)
     }
 
-    /// The length of a pattern without its plain prefix, which costs no more than reading the name.
-    fn pattern_len(&self, pattern: &[u8]) -> usize {
-        if self.forecast.revision < NAMES_REVISION {
-            return pattern.len();
-        }
-        pattern.iter().skip_while(|byte| !matches!(byte, b'*' | b'[')).count()
-    }
-
     /// The number of keys in the selected database, and the length of their names.
     fn own_keys(&self) -> Size {
         self.keys_of(self.call.db)
@@ -575,12 +561,7 @@ impl<'a> Estimate<'a> {
     }
 
     fn all_keys(&self, databases: std::ops::Range<u8>) -> Size {
-        let bytes = if self.forecast.revision < NAMES_REVISION {
-            Keyspace::database_bytes
-        } else {
-            Keyspace::database_name_bytes
-        };
-        let of = |db| Size { len: self.keyspace.database_len(db), bytes: bytes(self.keyspace, db) };
+        let of = |db| Size { len: self.keyspace.database_len(db), bytes: self.keyspace.database_name_bytes(db) };
         databases.map(of).fold(self.forecast.total, Size::add)
     }
 
@@ -654,17 +635,9 @@ impl<'a> std::iter::Sum<Operand<'a>> for Size {
     }
 }
 
-/// Estimates a command that runs next, in a batch of this revision.
-pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>, revision: u32) -> Cost {
-    Estimate { keyspace, forecast: &Forecast::new(revision), call }.cost()
-}
-
-/// The size to which a command in a batch of this revision can grow a string.
-pub(super) const fn string_bytes_max(revision: u32) -> usize {
-    match revision {
-        ..=7 => 32 << 20,
-        _ => DURABLE_STRING_BYTES_MAX,
-    }
+/// Estimates a command that runs next.
+pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>) -> Cost {
+    Estimate { keyspace, forecast: &Forecast::default(), call }.cost()
 }
 
 /// Estimates the removal of a key.
@@ -705,6 +678,11 @@ fn stores_first(command: &Command) -> bool {
     command.name.ends_with("store") || matches!(command.name, "bitop" | "pfmerge")
 }
 
+/// The length of a pattern without its plain prefix, which costs no more than reading the name.
+fn pattern_len(pattern: &[u8]) -> usize {
+    pattern.iter().skip_while(|byte| !matches!(byte, b'*' | b'[')).count()
+}
+
 /// The largest number that follows the word `COUNT`, but at least `default`.
 fn page(args: Args<'_>, default: u64) -> u64 {
     let counts = args.array_windows().filter(|[name, _]| name.eq_ignore_ascii_case(b"count"));
@@ -716,8 +694,6 @@ fn magnitude(arg: Option<&&[u8]>) -> u64 {
     arg.and_then(|arg| parse_int(arg)).map_or(0, i64::unsigned_abs)
 }
 
-/// The first revision in which a scan over the keys pays only for their names, and not for their values.
-const NAMES_REVISION: u32 = 8;
 /// Visiting an element and copying it into a reply.
 pub(super) const ELEMENT: u64 = 40;
 /// Finding a key or an element that is not in the CPU caches.

@@ -21,7 +21,7 @@ use std::mem;
 
 use bytes::Buf as _;
 
-use super::cost::{Cost, copy_cost, cost_of, only_removes, string_bytes_max};
+use super::cost::{Cost, copy_cost, cost_of, only_removes};
 use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::classes::Class;
@@ -372,7 +372,7 @@ impl BatchExecution {
             let limit = self.pipeline_limit();
             let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
             let cost = match call {
-                Some(call) if needs_cost => cost_of(keyspace, call, self.batch.revision),
+                Some(call) if needs_cost => cost_of(keyspace, call),
                 _ => Cost::default(),
             };
 
@@ -455,7 +455,7 @@ impl BatchExecution {
         let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
         if is_long && (self.may_end_early() || self.sections.is_some()) {
             Verdict::EndEarly
-        } else if is_long && !self.may_change_keyspace(command) && self.replies_wanted && cost.work > self.read_work_max
+        } else if is_long && !command.may_change_keyspace() && self.replies_wanted && cost.work > self.read_work_max
         {
             Verdict::Defer
         } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
@@ -525,7 +525,6 @@ impl BatchExecution {
                 keyspace.no_touch = self.batch.no_touch;
                 keyspace.fill_mode = fill_mode;
                 keyspace.freshness = self.batch.freshness();
-                keyspace.durable_string_bytes_max = string_bytes_max(self.batch.revision);
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
                 }
@@ -533,24 +532,13 @@ impl BatchExecution {
                 keyspace.no_touch = false;
                 keyspace.fill_mode = FillMode::Grant;
                 keyspace.freshness = Freshness::Unknown;
-                keyspace.durable_string_bytes_max = string_bytes_max(Batch::REVISION);
             }
         }
     }
 
     fn fill_mode(&self) -> FillMode {
-        if self.batch.revision < Batch::FILLS_REVISION {
-            FillMode::Unsupported
-        } else if self.has_begun {
-            FillMode::Grant
-        } else {
-            // Only a read that skips the log runs without `begin`.
-            FillMode::ReadOnly
-        }
-    }
-
-    fn may_change_keyspace(&self, command: &Command) -> bool {
-        command.is_write() || self.batch.acquires_fill(command)
+        // Only a read that skips the log runs without `begin`.
+        if self.has_begun { FillMode::Grant } else { FillMode::ReadOnly }
     }
 
     /// Whether every replica must run the command, even if no client waits for its reply there.
@@ -558,7 +546,7 @@ impl BatchExecution {
     /// That includes a read that may block, because it ends the batch. If a replica skipped it, only that replica would
     /// run the writes after it.
     fn runs_everywhere(&self, command: &Command) -> bool {
-        self.may_change_keyspace(command) || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
+        command.may_change_keyspace() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
     }
 
     /// Records the reply that begins at the offset `start`, or drops it if it is not needed.

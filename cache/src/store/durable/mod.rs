@@ -413,8 +413,6 @@ impl Loader {
 impl Batch {
     /// The version of the commands' semantics. A member must not apply a batch of a later revision.
     pub const REVISION: u32 = 9;
-    /// The first revision in which durable databases have fill tokens.
-    const FILLS_REVISION: u32 = 9;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {
@@ -431,12 +429,7 @@ impl Batch {
 
     /// Whether one of the commands writes, or may get a fill token. O(commands) for a read.
     pub(crate) fn may_change_keyspace(&self) -> bool {
-        self.has(Flags::WRITE) || self.any(|command, _| self.acquires_fill(command))
-    }
-
-    /// Whether the command may get a fill token in a batch of this revision.
-    fn acquires_fill(&self, command: &Command) -> bool {
-        command.acquires_fill() && self.revision >= Self::FILLS_REVISION
+        self.has(Flags::WRITE) || self.any(|command, _| command.acquires_fill())
     }
 
     /// Whether a full disk is a reason to reject the batch. Receipts are bounded and do not count. O(commands), unless
@@ -487,7 +480,7 @@ impl Batch {
 
     /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
     pub(crate) fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
-        let mut forecast = Forecast::new(self.revision);
+        let mut forecast = Forecast::default();
         let mut work = 0u64;
         self.for_each_call(now_ms, |call| {
             work = work.saturating_add(forecast.advance(keyspace, call).work);

@@ -85,7 +85,6 @@ impl Durable {
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
             Step::SetGoal(map) if map.is_valid() => *goal = map,
             Step::Assign(_) | Step::SetGoal(_) | Step::Advance(_) => return StepResult::Rejected,
-            Step::Obsolete(_) => {}
             Step::Export(export) if reply_policy == ReplyPolicy::Collect => return self.export(&export),
             // Another member reads the chunks now, so a stream that this one has begun is obsolete.
             Step::Export(_) => self.keyspace.end_export(),

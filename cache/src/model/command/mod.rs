@@ -5,6 +5,7 @@
 //! it from there.
 
 mod category;
+mod cost_class;
 mod data;
 mod execute;
 mod flags;
@@ -17,6 +18,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 pub(crate) use category::Category;
+pub(crate) use cost_class::CostClass;
 pub use execute::Call;
 pub use flags::Flags;
 use keys::Keys;
@@ -44,14 +46,15 @@ pub struct Command {
     keys: Keys,
     /// What a user needs for each key. The last item covers all further keys.
     permissions: &'static [Permissions],
-    group: Group,
+    pub(crate) group: Group,
+    pub(crate) cost: CostClass,
     /// The function that runs a data command. `None` for the others.
     handler: Option<Handler>,
 }
 
 /// The family of a command. Redis calls it a group, but it has nothing to do with a replicated log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Group {
+pub(crate) enum Group {
     Generic,
     String,
     Hash,
@@ -72,17 +75,18 @@ enum Group {
     Cluster,
 }
 
-/// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `,
-/// SUBCOMMANDS`.
+/// Builds rows from `name arity Cost [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or
+/// `, SUBCOMMANDS`. `Cost` is an optional [`CostClass`].
 ///
 /// A write needs the permission `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; PERMISSIONS]`.
 macro_rules! commands {
     ($group:ident: $(
-        $name:literal $arity:literal [$($flag:ident)* $(; $($right:ident)+)?] $keys:expr
+        $name:literal $arity:literal $($cost:ident)? [$($flag:ident)* $(; $($right:ident)+)?] $keys:expr
         $(=> $family:ident::$function:ident($($extra:expr),*))? $(, $subcommands:ident)?;
     )*) => {
         &[$(Command {
             $(handler: Some(|cx, args| $family::$function(cx, args $(, $extra)*)),)?
+            $(cost: super::CostClass::$cost,)?
             $(subcommands: $subcommands,)?
             $(permissions: &[$(super::Permissions::$right),+],)?
             ..Command::new($name, $arity, Flags(0 $(| Flags::$flag.0)*), $keys, Group::$group)
@@ -270,7 +274,17 @@ impl Command {
     const fn new(name: &'static str, arity: i32, flags: Flags, keys: Keys, group: Group) -> Self {
         let flags = if matches!(keys, Keys::Range(..)) { flags } else { Flags(flags.0 | Flags::MOVABLEKEYS.0) };
         let permissions = if flags.contains(Flags::WRITE) { &[Permissions::W] } else { &[Permissions::R] };
-        Self { name, arity, flags, subcommands: &[], keys, permissions, group, handler: None }
+        Self {
+            name,
+            arity,
+            flags,
+            subcommands: &[],
+            keys,
+            permissions,
+            group,
+            cost: CostClass::Ordinary,
+            handler: None,
+        }
     }
 
     fn subcommand(&self, name: &[u8]) -> Result<&'static Self, Error> {

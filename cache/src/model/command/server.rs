@@ -197,8 +197,8 @@ const PUBSUB: &[Command] = commands! { PubSub:
 };
 
 const CLUSTER: &[Command] = commands! { Cluster:
-    "cluster|countkeysinslot" 3 [STALE] NONE;
-    "cluster|getkeysinslot" 4 [STALE] NONE;
+    "cluster|countkeysinslot" 3 KeysInSlot [STALE] NONE;
+    "cluster|getkeysinslot" 4 KeysInSlot [STALE] NONE;
     "cluster|help" 2 [LOADING STALE] NONE;
     "cluster|info" 2 [LOADING STALE] NONE;
     "cluster|keyslot" 3 [LOADING STALE] NONE;
@@ -207,7 +207,7 @@ const CLUSTER: &[Command] = commands! { Cluster:
     "cluster|nodes" 2 [LOADING STALE] NONE;
     "cluster|replicas" 3 [ADMIN LOADING STALE] NONE;
     "cluster|shards" 2 [LOADING STALE] NONE;
-    "cluster|slot-stats" -4 [LOADING STALE] NONE;
+    "cluster|slot-stats" -4 SlotStats [LOADING STALE] NONE;
     "cluster|slots" 2 [LOADING STALE] NONE;
 };
 

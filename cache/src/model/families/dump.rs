@@ -5,9 +5,9 @@
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};
-use crate::model::keyspace::DURABLE_STRING_BYTES_MAX;
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
+use crate::model::keyspace::DURABLE_STRING_BYTES_MAX;
 use crate::model::rdb::{Decoder, Encoder, Limits, Target};
 use crate::model::resp::{BULK_BYTES_MAX, Writer};
 

@@ -9,8 +9,9 @@
 //! [`Batch::REVISION`](super::Batch::REVISION). It errs on the high side.
 //!
 //! An [`Estimate`] examines one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
-//! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
-//! [`Forecast`] bounds what they will have added. Argument 0 is the command's name, and 1 is usually its key.
+//! by one of the constants at the end of this file. The [`CostClass`] in the command table selects the formula. In a
+//! transaction the earlier commands have not run yet, so a [`Forecast`] bounds what they will have added.
+//! Argument 0 is the command's name, and 1 is usually its key.
 //!
 //! An estimate grows with the size of a key only if the command's work does. Otherwise a short read of a large key
 //! would load all of it from disk, and a short write would be rejected. So for a command that stops at a match, the
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 use std::ops::Add;
 
 use crate::model::classes::DATABASES;
-use crate::model::command::{Call, Command, Flags};
+use crate::model::command::{Call, Command, CostClass, Flags, Group};
 use crate::model::families::args::index_range;
 use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
 use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};
@@ -131,7 +132,7 @@ impl Forecast {
         }
         // A removal adds nothing. It still marks its keys as changed, so that a later search does not count on finding
         // an element that is gone by then.
-        if only_removes(command) {
+        if command.cost.only_removes() {
             for key in command.keys(args) {
                 self.keys.entry(keyspace.hash(key)).or_default().splitting = Splitting::Due;
             }
@@ -140,7 +141,8 @@ impl Forecast {
 
         let result = estimate.result();
         let added = estimate.added();
-        let replaces_string = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
+        let replaces_string = command.group == Group::String
+            && !matches!(command.cost, CostClass::Append | CostClass::SetRange | CostClass::GetWithDeadline);
         let fragment_bytes = estimate.fragment_bytes();
         cost.work += fragment_bytes.map_or(0, fragments_cost);
 
@@ -152,7 +154,7 @@ impl Forecast {
             return cost;
         }
 
-        self.has_swapped |= command.name == "swapdb";
+        self.has_swapped |= command.cost == CostClass::SwapDatabases;
         self.total = self.total + Size { len: command.keys(args).count() as u64, bytes: added.bytes };
         for key in command.keys(args) {
             let growth = self.keys.entry(keyspace.hash(key)).or_default();
@@ -164,7 +166,7 @@ impl Forecast {
             }
             // These commands set a consumer group's position, so the stored one no longer tells how much a later
             // `XREADGROUP` reads. A replacement makes estimates ignore the stored value.
-            if command.name == "xgroup|setid" || command.name == "xgroup|create" {
+            if command.cost == CostClass::GroupPosition {
                 growth.replacement.get_or_insert_default();
             }
         }
@@ -176,22 +178,23 @@ impl<'a> Estimate<'a> {
     /// Adds up the cost of the request itself, of its work on the values, and of what it removes.
     fn cost(&self) -> Cost {
         let Call { command, args, .. } = self.call;
-        let per_arg = match (command.is_write(), command.group()) {
+        let per_arg = match (command.is_write(), command.group) {
             (false, _) => LOOKUP,
-            (true, "sorted-set" | "geo") => RANKED_ROW / 2 + ROW / 2,
-            (true, "hash") => ROW / 2,
-            (true, "stream") if command.name == "xadd" => ELEMENT,
+            (true, Group::SortedSet | Group::Geo) => RANKED_ROW / 2 + ROW / 2,
+            (true, Group::Hash) => ROW / 2,
+            (true, Group::Stream) if command.cost == CostClass::StreamAdd => ELEMENT,
             (true, _) => ROW,
         };
         // Many elements make a large table, in which every step misses the CPU caches.
-        let is_bulk = args.len() > 256 && matches!(command.group(), "set" | "hash" | "sorted-set" | "geo");
+        let is_bulk =
+            args.len() > 256 && matches!(command.group, Group::Set | Group::Hash | Group::SortedSet | Group::Geo);
         let per_arg = if is_bulk { 3 * per_arg } else { per_arg };
         let keys = if command.is_write() { KEY * command.keys(args).count() as u64 } else { LOOKUP };
         let request = keys + per_arg * args.len().saturating_sub(2) as u64 + self.request().bytes;
 
         let removal = self.removal();
-        if only_removes(command) {
-            let work = if command.name == "lrem" { self.list_search() } else { 0 };
+        if command.cost.only_removes() {
+            let work = if command.cost == CostClass::ListRemove { self.list_search() } else { 0 };
             return Cost { work, value_work: work, removal: removal.saturating_add(request) };
         }
         let value_work = self.work();
@@ -207,80 +210,89 @@ impl<'a> Estimate<'a> {
         // The time to match a name grows with the pattern, and any argument may be the pattern.
         let pattern = || args.iter().map(|arg| pattern_len(arg) as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
-        match command.name {
-            "swapdb" => {
+        match command.cost {
+            CostClass::SwapDatabases => {
                 let named = (0..DATABASES).filter(|db| [self.number(1), self.number(2)].contains(&i64::from(*db)));
                 // Every long string is written again, and counts as split. One that an earlier command has stored or
                 // moved is paid for, because a flush writes it only once.
                 let strings = |db| fragments_cost(self.keyspace.long_string_bytes(db));
                 named.map(|db| self.keys_of(db).len * 3 * KEY + strings(db)).sum()
             }
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
-            "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
+            CostClass::KeysInSlot => self.own_keys().cost(ELEMENT),
+            CostClass::SlotStats => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             // During a slot migration the database also has keys of other groups, which these commands must skip.
-            "dbsize" | "randomkey" if self.keyspace.share.orphans_from.is_some() => self.own_keys().cost(ELEMENT),
+            CostClass::CountKeys | CostClass::RandomKey if self.keyspace.share.orphans_from.is_some() => {
+                self.own_keys().cost(ELEMENT)
+            }
             // `RANDOMKEY` skips expired keys individually.
-            "randomkey" => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
+            CostClass::RandomKey => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
                 COUNTED_MAX => self.own_keys().cost(ELEMENT).max(COUNTED_MAX as u64 * LOOKUP),
                 expired => expired as u64 * LOOKUP,
             },
-            "keys" => self.own_keys().cost(ELEMENT).saturating_mul(pattern()),
-            "scan" => self.scanned_keys().cost(LOOKUP).saturating_mul(pattern()),
-            "hscan" | "sscan" | "zscan" => first().part(page(args, 10)).cost(ELEMENT).saturating_mul(pattern()),
-            "lcs" => self.operands().map(|operand| operand.size.bytes).fold(4, u64::saturating_mul),
-            "sort" | "sort_ro" => {
+            CostClass::MatchKeys => self.own_keys().cost(ELEMENT).saturating_mul(pattern()),
+            CostClass::ScanKeys => self.scanned_keys().cost(LOOKUP).saturating_mul(pattern()),
+            CostClass::ScanElements => first().part(page(args, 10)).cost(ELEMENT).saturating_mul(pattern()),
+            CostClass::CommonSubsequence => {
+                self.operands().map(|operand| operand.size.bytes).fold(4, u64::saturating_mul)
+            }
+            CostClass::Sort => {
                 let patterns = args.iter().filter(|arg| arg.contains(&b'*') || **arg == b"#");
                 let lookups: u64 = patterns.map(|pattern| LOOKUP + 2 * pattern.len() as u64).sum();
                 first().cost(SORTED + lookups).saturating_add(stored(ROW))
             }
-            "sunion" | "sunionstore" => self.sources().sum::<Size>().cost(SORTED).saturating_add(stored(ROW)),
-            "zunion" | "zunionstore" => {
-                self.sources().sum::<Size>().cost(2 * SORTED).saturating_add(stored(RANKED_ROW))
-            }
-            "sintercard" | "zintercard" => {
+            CostClass::SetUnion => self.sources().sum::<Size>().cost(SORTED).saturating_add(stored(ROW)),
+            CostClass::SortedUnion => self.sources().sum::<Size>().cost(2 * SORTED).saturating_add(stored(RANKED_ROW)),
+            CostClass::IntersectionSize => {
                 let tried = self.searched_to_limit().unwrap_or(u64::MAX);
                 self.candidates().part(tried).cost(LOOKUP).saturating_mul(command.keys(args).count() as u64)
             }
-            "sinter" | "sinterstore" | "sdiff" | "sdiffstore" => {
+            CostClass::SetIntersection | CostClass::SetDifference => {
                 self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(ROW))
             }
-            "zinter" | "zinterstore" | "zdiff" | "zdiffstore" => {
+            CostClass::SortedIntersection | CostClass::SortedDifference => {
                 self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(RANKED_ROW + SORTED))
             }
-            "zrangestore" => stored(RANKED_ROW),
-            "copy" => stored(RANKED_ROW).saturating_add(self.moved_fragments()),
-            "geosearchstore" | "georadius" | "georadiusbymember" => {
+            CostClass::StoreRange => stored(RANKED_ROW),
+            CostClass::Copy => stored(RANKED_ROW).saturating_add(self.moved_fragments()),
+            CostClass::GeoSearch | CostClass::GeoRadius if command.is_write() => {
                 self.sources().next().map_or(0, |set| self.touched(set).cost(2 * SORTED) + stored(RANKED_ROW))
             }
-            "geosearch" | "georadius_ro" | "georadiusbymember_ro" => self.touched(self.first()).cost(2 * SORTED),
+            CostClass::GeoSearch => self.touched(self.first()).cost(2 * SORTED),
             // Only a string, which has no elements, is copied.
-            "rename" | "renamenx" | "move" if first().len == 0 => first().bytes + self.moved_fragments(),
-            "rename" | "renamenx" | "move" => 0,
-            "set" if !args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => 0,
-            "xpending" => self.touched(self.first()).len * ELEMENT,
-            "bitop" => self.sources().sum::<Size>().bytes.saturating_add(stored(0)),
-            "setrange" | "setbit" | "bitfield" => copy_cost(self.added().bytes),
-            "getrange" | "substr" => {
+            CostClass::Rename if first().len == 0 => first().bytes + self.moved_fragments(),
+            CostClass::Rename => 0,
+            CostClass::SetString if !args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => 0,
+            CostClass::Pending => self.touched(self.first()).len * ELEMENT,
+            CostClass::BitOperation => self.sources().sum::<Size>().bytes.saturating_add(stored(0)),
+            CostClass::SetRange | CostClass::SetBit | CostClass::BitField => copy_cost(self.added().bytes),
+            CostClass::GetRange => {
                 copy_cost(index_range(self.number(2), self.number(3), first().bytes as usize).len() as u64)
             }
-            "bitcount" => copy_cost(self.bytes_in_range(2)),
-            "bitpos" => copy_cost(self.bytes_in_range(3)),
-            "append" | "strlen" | "getbit" | "bitfield_ro" | "exists" | "touch" | "type" | "ttl" | "pttl" | "mset"
-            | "msetnx" | "setnx" | "setex" | "psetex" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
-            | "msetex" | "xadd" | "restore" => 0,
-            "pfadd" | "pfcount" | "pfmerge" => self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum(),
-            "linsert" | "lpos" => self.list_search(),
-            "srandmember" | "hrandfield" | "zrandmember" => {
+            CostClass::BitCount => copy_cost(self.bytes_in_range(2)),
+            CostClass::BitPosition => copy_cost(self.bytes_in_range(3)),
+            CostClass::Append
+            | CostClass::Constant
+            | CostClass::Deadline
+            | CostClass::StreamAdd
+            | CostClass::Restore => 0,
+            CostClass::HyperLogLogAdd | CostClass::HyperLogLogCount | CostClass::HyperLogLogMerge => {
+                self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum()
+            }
+            CostClass::ListSearch => self.list_search(),
+            CostClass::Sample => {
                 // Only a negative count repeats elements.
                 let most = if self.number(2) < 0 { u64::MAX } else { first().len };
                 first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).min(most).max(1))
             }
-            "xread" => self.read_from_streams().fold(Size::default(), Size::add).cost(ELEMENT),
-            "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::add).cost(RANKED_ROW),
-            "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
+            CostClass::StreamRead => self.read_from_streams().fold(Size::default(), Size::add).cost(ELEMENT),
+            CostClass::GroupRead => self.read_from_streams().fold(Size::default(), Size::add).cost(RANKED_ROW),
+            CostClass::Claim | CostClass::AutoClaim => self.all_touched(RANKED_ROW),
             // The other commands on strings fail immediately on a collection.
-            _ if command.group() == "string" || command.group() == "bitmap" || command.name == "dump" => {
-                let is_read = |operand: &Operand| operand.size.len == 0 || command.name == "dump";
+            _ if command.group == Group::String
+                || command.group == Group::Bitmap
+                || command.cost == CostClass::Dump =>
+            {
+                let is_read = |operand: &Operand| operand.size.len == 0 || command.cost == CostClass::Dump;
                 self.operands().filter(is_read).map(|operand| operand.size.cost(ELEMENT) / 2).sum()
             }
             _ if command.is_write() && command.flags.contains(Flags::FAST) => 0,
@@ -293,22 +305,22 @@ impl<'a> Estimate<'a> {
     fn removal(&self) -> u64 {
         let Call { command, db, .. } = self.call;
         let flush = |db| if self.keyspace.clears_lazily(db) { 0 } else { self.all_keys(db..db + 1).len * KEY };
-        match command.name {
+        match command.cost {
             _ if !command.is_write() => 0,
-            "flushdb" => flush(db),
-            "flushall" => (0..DATABASES).map(flush).sum(),
+            CostClass::FlushDatabase => flush(db),
+            CostClass::FlushAll => (0..DATABASES).map(flush).sum(),
             // `RESTORE` checks the work limit itself while it decodes. Counting its payload here, where nothing is
             // rejected, only moves a large one to another thread.
-            "restore" => self.expanded_payload().bytes,
-            "xadd" => self.all_touched(ROW),
-            "del" | "unlink" | "invalidate" | "getdel" | "delex" | "delifeq" => 0,
+            CostClass::Restore => self.expanded_payload().bytes,
+            CostClass::StreamAdd => self.all_touched(ROW),
+            CostClass::Delete => 0,
             // These commands copy what remains if that is less.
-            "ltrim" | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => {
+            CostClass::ListTrim | CostClass::RemoveRange => {
                 let size = self.first().size;
                 let removed = self.touched(self.first()).len;
                 size.part(removed.min(size.len - removed + 1024)).cost(RANKED_ROW)
             }
-            _ if only_removes(command) => self.all_touched(RANKED_ROW),
+            _ if command.cost.only_removes() => self.all_touched(RANKED_ROW),
             _ => 0,
         }
     }
@@ -317,7 +329,14 @@ impl<'a> Estimate<'a> {
     /// from a few that the request pays for. That is what the string grows by, and all of it if this change splits it.
     fn fragment_bytes(&self) -> Option<u64> {
         let Self { keyspace, forecast, call } = *self;
-        if !matches!(call.command.name, "append" | "setrange" | "setbit" | "bitfield" | "pfadd") {
+        if !matches!(
+            call.command.cost,
+            CostClass::Append
+                | CostClass::SetRange
+                | CostClass::SetBit
+                | CostClass::BitField
+                | CostClass::HyperLogLogAdd
+        ) {
             return None;
         }
         let key = call.command.keys(call.args).next()?;
@@ -368,8 +387,10 @@ impl<'a> Estimate<'a> {
     fn searched(&self, operand: Operand<'_>) -> Option<u64> {
         let Call { command, args, now_ms, .. } = self.call;
         let count = match operand.unchanged()? {
-            Value::SortedSet(set) if command.group() == "geo" => geo::searched(command.kind(), args, set),
-            Value::Stream(stream) if command.name == "xpending" => streams::pending::searched(args, stream, now_ms),
+            Value::SortedSet(set) if command.group == Group::Geo => geo::searched(command.kind(), args, set),
+            Value::Stream(stream) if command.cost == CostClass::Pending => {
+                streams::pending::searched(args, stream, now_ms)
+            }
             _ => None,
         };
         count.map(|count| count as u64)
@@ -401,19 +422,23 @@ impl<'a> Estimate<'a> {
     /// The key that gets a new value, and the size of that value.
     fn result(&self) -> Option<(&'a [u8], Size)> {
         let Call { command, args, .. } = self.call;
-        let size = match command.name {
-            "rename" | "renamenx" | "move" | "copy" => self.first().size,
-            "sunionstore" | "zunionstore" => self.sources().sum::<Size>(),
-            "pfmerge" => Size { len: 0, bytes: 1 << 14 },
-            "sinterstore" | "zinterstore" | "sdiffstore" | "zdiffstore" => self.candidates(),
-            "bitop" => self.sources().map(|operand| operand.size).fold(Size::default(), Size::max),
-            "zrangestore" | "geosearchstore" => self.touched(self.sources().next()?),
-            "georadius" | "georadiusbymember" if command.keys(args).count() > 1 => self.touched(self.first()),
-            "sort" if command.keys(args).count() > 1 => {
+        let size = match command.cost {
+            _ if !command.is_write() => return None,
+            CostClass::Rename | CostClass::Copy => self.first().size,
+            CostClass::SetUnion | CostClass::SortedUnion => self.sources().sum::<Size>(),
+            CostClass::HyperLogLogMerge => Size { len: 0, bytes: 1 << 14 },
+            CostClass::SetIntersection
+            | CostClass::SortedIntersection
+            | CostClass::SetDifference
+            | CostClass::SortedDifference => self.candidates(),
+            CostClass::BitOperation => self.sources().map(|operand| operand.size).fold(Size::default(), Size::max),
+            CostClass::StoreRange | CostClass::GeoSearch => self.touched(self.sources().next()?),
+            CostClass::GeoRadius if command.keys(args).count() > 1 => self.touched(self.first()),
+            CostClass::Sort if command.keys(args).count() > 1 => {
                 let patterns = args.iter().filter(|arg| arg.eq_ignore_ascii_case(b"get")).count();
                 self.first().size.times(patterns.max(1) as u64)
             }
-            "restore" => self.expanded_payload(),
+            CostClass::Restore => self.expanded_payload(),
             _ => return None,
         };
         Some((if stores_first(command) { command.keys(args).next() } else { command.keys(args).last() }?, size))
@@ -433,10 +458,10 @@ impl<'a> Estimate<'a> {
             len: 0,
             bytes: end.min(DURABLE_STRING_BYTES_MAX as u64).saturating_sub(self.first().size.bytes),
         };
-        match command.name {
-            "setrange" => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
-            "setbit" => up_to(magnitude(args.get(2)) / 8),
-            "bitfield" => {
+        match command.cost {
+            CostClass::SetRange => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
+            CostClass::SetBit => up_to(magnitude(args.get(2)) / 8),
+            CostClass::BitField => {
                 let fields = args.array_windows().filter(|[kind, _]| matches!(kind, [b'i' | b'u' | b'I' | b'U', ..]));
                 let end = |[_, at]: &[&[u8]; 2]| match at.strip_prefix(b"#") {
                     Some(index) => magnitude(Some(&index)).saturating_mul(8),
@@ -444,14 +469,14 @@ impl<'a> Estimate<'a> {
                 };
                 up_to(fields.map(end).max().unwrap_or(0))
             }
-            "pfadd" => up_to(1 << 14),
+            CostClass::HyperLogLogAdd => up_to(1 << 14),
             // With elements added, later estimates would not treat the key as a string.
-            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => Size::default(),
-            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => self.first().size.part(1),
-            "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::max),
-            "xautoclaim" => self.touched(self.first()),
-            "xadd" => Size { len: 1, ..self.request() },
-            _ if command.group() == "string" => {
+            CostClass::Deadline => Size::default(),
+            CostClass::ListMove => self.first().size.part(1),
+            CostClass::GroupRead => self.read_from_streams().fold(Size::default(), Size::max),
+            CostClass::AutoClaim => self.touched(self.first()),
+            CostClass::StreamAdd => Size { len: 1, ..self.request() },
+            _ if command.group == Group::String => {
                 Size { len: 0, bytes: args.iter().map(|arg| arg.len() as u64).max().unwrap_or(0) }
             }
             _ => self.request(),
@@ -470,24 +495,25 @@ impl<'a> Estimate<'a> {
         // Only the estimate of a removal depends on this setting, and `BatchExecution` sets it before it uses one.
         let node_entries = self.keyspace.stream_node_entries as usize;
         let in_stream = |stream| operand.with_added(streams::touched(command.kind(), args, stream, node_entries));
-        operand.size.part(match (command.name, operand.value) {
+        operand.size.part(match (command.cost, operand.value) {
             (_, Some(value)) if has_wrong_type(command, value) => operand.with_added(0),
-            ("lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax", _) => magnitude(args.get(2)).max(1),
-            ("lmpop" | "blmpop" | "zmpop" | "bzmpop", _) => page(args, 1),
-            ("lrange", _) => in_range(),
-            ("ltrim", _) => len - in_range(),
-            ("lindex" | "lset" | "blpop" | "brpop" | "lmove" | "blmove" | "rpoplpush" | "brpoplpush", _) => 1,
-            ("lrem", _) if self.number(2) != 0 => self.number(2).unsigned_abs(),
+            (CostClass::PopCount, _) => magnitude(args.get(2)).max(1),
+            (CostClass::PopMany, _) => page(args, 1),
+            (CostClass::ListRange, _) => in_range(),
+            (CostClass::ListTrim, _) => len - in_range(),
+            (CostClass::OneElement | CostClass::PopOne | CostClass::ListMove, _) => 1,
+            (CostClass::ListRemove, _) if self.number(2) != 0 => self.number(2).unsigned_abs(),
             // Usually there is one match. Counting them would double the search.
-            ("lrem", _) => len / 256,
-            (name, _) if name.starts_with("object|") || name == "memory|usage" => 1,
-            ("geoadd" | "geopos" | "geohash" | "geodist" | "xclaim", _) => args.len() as u64,
-            ("xautoclaim", Some(Value::Stream(stream))) => page(args, 100).saturating_mul(2).min(in_stream(stream)),
-            ("xautoclaim", _) => page(args, 100).saturating_mul(2),
-            (_, Some(Value::SortedSet(set))) if command.group() == "geo" => {
+            (CostClass::ListRemove, _) => len / 256,
+            (CostClass::NamedElements | CostClass::Claim, _) => args.len() as u64,
+            (CostClass::AutoClaim, Some(Value::Stream(stream))) => {
+                page(args, 100).saturating_mul(2).min(in_stream(stream))
+            }
+            (CostClass::AutoClaim, _) => page(args, 100).saturating_mul(2),
+            (_, Some(Value::SortedSet(set))) if command.group == Group::Geo => {
                 found(geo::candidates(command.kind(), args, set))
             }
-            (_, Some(Value::Stream(stream))) if command.group() == "stream" => in_stream(stream),
+            (_, Some(Value::Stream(stream))) if command.group == Group::Stream => in_stream(stream),
             _ if command.flags.contains(Flags::FAST) => args.len() as u64,
             (_, Some(Value::SortedSet(set))) => found(zset_ranges::selected(command.kind(), args, set)),
             _ => len,
@@ -497,7 +523,7 @@ impl<'a> Estimate<'a> {
     /// Estimates the elements that the command touches in all its keys.
     fn all_touched(&self, per_element: u64) -> u64 {
         // Only the first collection loses elements, and `touched` reads all arguments.
-        let count = if self.call.command.name.contains("pop") { 1 } else { usize::MAX };
+        let count = if self.call.command.cost.pops() { 1 } else { usize::MAX };
         let collections = self.operands().filter(|operand| operand.size.len > 0).take(count);
         collections.map(|operand| self.touched(operand).cost(per_element)).fold(0, u64::saturating_add)
     }
@@ -505,7 +531,7 @@ impl<'a> Estimate<'a> {
     /// The elements that an intersection or a difference looks up in its other inputs.
     fn candidates(&self) -> Size {
         let mut sizes = self.sources().map(|operand| operand.size);
-        let is_difference = self.call.command.name.contains("diff");
+        let is_difference = matches!(self.call.command.cost, CostClass::SetDifference | CostClass::SortedDifference);
         if is_difference { sizes.next() } else { sizes.min_by_key(|size| size.len) }.unwrap_or_default()
     }
 
@@ -532,8 +558,7 @@ impl<'a> Estimate<'a> {
 
     /// Iterates over the operands without the destination of a command that stores its result.
     fn sources(&self) -> impl Iterator<Item = Operand<'a>> {
-        self.operands()
-            .skip(usize::from(self.call.command.name.ends_with("store") || self.call.command.name == "bitop"))
+        self.operands().skip(usize::from(stores_first(self.call.command)))
     }
 
     fn first(&self) -> Operand<'a> {
@@ -645,16 +670,6 @@ pub(crate) fn removal_cost(entry: &Entry) -> u64 {
     KEY + copy_cost(entry.bytes().min(1 << 20))
 }
 
-/// Whether the command deletes keys or elements, and adds nothing.
-pub(super) fn only_removes(command: &Command) -> bool {
-    match command.name {
-        "del" | "unlink" | "getdel" | "flushdb" | "flushall" | "hdel" | "srem" | "zrem" | "lrem" | "ltrim" | "xdel"
-        | "delex" | "delifeq" | "hgetdel" | "xdelex" | "xackdel" | "xtrim" | "xack" | "xgroup|destroy"
-        | "xgroup|delconsumer" | "invalidate" => true,
-        name => name.starts_with("zremrange") || name.contains("pop") && !name.ends_with("push"),
-    }
-}
-
 pub(crate) fn copy_cost(bytes: u64) -> u64 {
     bytes / 2
 }
@@ -666,16 +681,29 @@ fn fragments_cost(bytes: u64) -> u64 {
 
 /// Whether the command is for another type of collection, and so fails before it touches an element.
 fn has_wrong_type(command: &Command, value: &Value) -> bool {
-    match command.group() {
-        "sorted-set" | "geo" => value.type_name() != "zset",
-        group @ ("hash" | "list" | "set" | "stream") => value.type_name() != group,
+    match command.group {
+        Group::SortedSet | Group::Geo => !matches!(value, Value::SortedSet(_)),
+        Group::Hash => !matches!(value, Value::Hash(_)),
+        Group::List => !matches!(value, Value::List(_)),
+        Group::Set => !matches!(value, Value::Set(_)),
+        Group::Stream => !matches!(value, Value::Stream(_)),
         _ => false,
     }
 }
 
 /// Whether the command's first key is its destination.
 fn stores_first(command: &Command) -> bool {
-    command.name.ends_with("store") || matches!(command.name, "bitop" | "pfmerge")
+    match command.cost {
+        CostClass::SetUnion
+        | CostClass::SetIntersection
+        | CostClass::SetDifference
+        | CostClass::SortedUnion
+        | CostClass::SortedIntersection
+        | CostClass::SortedDifference
+        | CostClass::GeoSearch => command.is_write(),
+        CostClass::StoreRange | CostClass::BitOperation | CostClass::HyperLogLogMerge | CostClass::Restore => true,
+        _ => false,
+    }
 }
 
 /// The length of a pattern without its plain prefix, which costs no more than reading the name.

@@ -21,7 +21,7 @@ use std::mem;
 
 use bytes::Buf as _;
 
-use super::cost::{Cost, copy_cost, cost_of, only_removes};
+use super::cost::{Cost, copy_cost, cost_of};
 use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::classes::Class;
@@ -455,10 +455,13 @@ impl BatchExecution {
         let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
         if is_long && (self.may_end_early() || self.sections.is_some()) {
             Verdict::EndEarly
-        } else if is_long && !command.may_change_keyspace() && self.replies_wanted && cost.work > self.read_work_max
-        {
+        } else if is_long && !command.may_change_keyspace() && self.replies_wanted && cost.work > self.read_work_max {
             Verdict::Defer
-        } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
+        } else if cost.work > work_max
+            && command.is_write()
+            && !command.cost.only_removes()
+            && !self.batch.no_work_limit
+        {
             Verdict::Reject
         } else {
             Verdict::Run

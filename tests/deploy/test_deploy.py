@@ -161,8 +161,6 @@ INVALID_VALUES = {
     "resources.limit.memory=4Gi": "'limit' not allowed",
     "users.web.permissions={--prefx=order}": "/users/web/permissions/0",
     "users.root.permissions={--all}": "'root'",
-    "users.web.rights={--all}": "use users.web.permissions",
-    "archive.keep=1d": "use archive.retention",
     "restore.from=/archive,restore.at=yesterday": "/restore/at",
     "restore.from=/archive": "set rootSecret",
     "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",

@@ -57,9 +57,6 @@ use settings::StartSettings;
 pub fn main() -> ExitCode {
     let matches = help::group_commands(Cli::command()).try_get_matches();
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
-    if let Some(error) = cli.as_ref().err().and_then(settings::obsolete_flag) {
-        return usage_error(error);
-    }
     let action = cli.unwrap_or_else(|error| without_url(error).exit()).command;
     if !matches!(action, Action::Dev(_) | Action::Start(_)) {
         warn(&variables::misspelt_options());
@@ -319,21 +316,6 @@ mod tests {
             assert!(names.iter().all(|name| variables::OF_CLIENTS.contains(name)), "{names:?}");
             assert_eq!(names.contains(&"TRIUNE_USER"), names.contains(&"TRIUNE_ENDPOINTS"), "{}", command.get_name());
         }
-    }
-
-    #[test]
-    fn an_obsolete_flag_names_its_replacement() {
-        for line in ["triune start --mq-rack a", "triune start --mq-rack=a", "triune member add m4 --mq-rack a"] {
-            let error = settings::obsolete_flag(&parse(line).unwrap_err()).expect(line);
-            assert_eq!(error.to_string(), "--mq-rack (flag) no longer exists; use --zone");
-        }
-    }
-
-    #[test]
-    fn the_maximum_election_timeout_has_no_replacement() {
-        let error = parse("triune start --consensus-election-ms-max 900").unwrap_err();
-        let message = settings::obsolete_flag(&error).unwrap().to_string();
-        assert!(message.ends_with("has no replacement; remove it"), "{message}");
     }
 
     #[test]

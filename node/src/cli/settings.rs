@@ -4,12 +4,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use triune_member::settings::Key;
 
 use crate::config::keys::{KEYS, heading, value_name};
-use crate::config::{ConfigError, Layers, Obsolete, Origin, Resolved};
+use crate::config::{ConfigError, Layers, Resolved};
 
 pub(super) type StartSettings = Settings<true>;
 pub(super) type DevSettings = Settings<false>;
@@ -36,14 +35,6 @@ impl<const IS_START: bool> Settings<IS_START> {
     pub(super) fn layers_without_environment(self) -> Result<Layers, ConfigError> {
         Layers::read(self.file, std::iter::empty(), self.flags)
     }
-}
-
-/// Explains a usage error that an obsolete flag has caused. As hidden arguments, such flags would appear in shell
-/// completions.
-pub(super) fn obsolete_flag(error: &clap::Error) -> Option<ConfigError> {
-    let ContextValue::String(argument) = error.get(ContextKind::InvalidArg)? else { return None };
-    let flag = argument.strip_prefix("--")?;
-    Obsolete::flags().find(|old| old.flag == flag).map(|old| old.error(Origin::Flag))
 }
 
 /// Resolves the settings of `start`, and waits until the names to listen on are in DNS.

@@ -10,7 +10,7 @@ use clap::Args;
 use triune_kv::pb::etcdserverpb::Member;
 use triune_listener::HostPort;
 
-use crate::config::{self, Api, Listener, Obsolete, Origin, keys, parse_bind, parse_name};
+use crate::config::{self, Api, Listener, keys, parse_bind, parse_name};
 use crate::shell::shell_quote;
 
 /// What the operator specifies about the member to add.
@@ -72,18 +72,6 @@ impl StartCommand {
         let insecure = addrs.iter().any(|(listener, addr)| !addr.is_loopback() && !is_protected(*listener, settings));
         Self { flags, insecure }
     }
-}
-
-/// Describes each obsolete setting that a member of an older release has reported. The command omits them, because a
-/// replacement may take another unit.
-pub(super) fn omitted_settings(settings: &[&str]) -> Vec<String> {
-    let mut warnings = Vec::new();
-    for (path, value) in settings.iter().filter_map(|setting| setting.split_once('=')) {
-        if let Some(old) = Obsolete::find(path) {
-            warnings.push(format!("the start command omits the cluster's {path}={value}: {}", old.error(Origin::Flag)));
-        }
-    }
-    warnings
 }
 
 impl fmt::Display for StartCommand {
@@ -255,14 +243,6 @@ mod tests {
                 .ip()
                 .is_loopback()
         );
-    }
-
-    #[test]
-    fn obsolete_settings_of_an_older_cluster_are_reported() {
-        let warnings = omitted_settings(&["mq.retention_ms=0", "consensus.protocol=zab", "exposed=etcd"]);
-        let [warning] = warnings.as_slice() else { panic!("{warnings:?}") };
-        assert!(warning.contains("mq.retention_ms=0"), "{warning}");
-        assert!(warning.ends_with("use --mq-retention"), "{warning}");
     }
 
     #[test]

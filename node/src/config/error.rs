@@ -19,21 +19,6 @@ pub(crate) enum ConfigError {
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },
-    /// Use the new setting.
-    #[error("{key} ({origin}) no longer exists; use {replacement}")]
-    Replaced { key: String, origin: Origin, replacement: String },
-    /// Remove the setting, or override the limit.
-    #[error(
-        "{key} ({origin}) no longer exists, and the limit is set automatically; remove it, or use \
-         --limit-override {limit}=VALUE"
-    )]
-    InternalLimit { key: String, origin: Origin, limit: &'static str },
-    /// Follow the advice.
-    #[error("{key} ({origin}) no longer exists; {advice}")]
-    Superseded { key: String, origin: Origin, advice: &'static str },
-    /// Remove the setting.
-    #[error("{key} ({origin}) no longer exists and has no replacement; remove it")]
-    Removed { key: String, origin: Origin },
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },

@@ -7,7 +7,6 @@ use triune_member::settings::{Key, Text};
 
 use super::error::ConfigError;
 use super::keys::{self, KEYS};
-use super::obsolete::Obsolete;
 use super::origin::Origin;
 
 /// A value as written.
@@ -29,7 +28,6 @@ impl Layers {
     /// Merges the layers: flags override `TRIUNE_*` variables, which override the file.
     ///
     /// Unknown `TRIUNE_*` variables are not an error, because Kubernetes defines such names for every service.
-    /// Those of [`Obsolete`] settings are.
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.
@@ -44,9 +42,6 @@ impl Layers {
         }
         let environment: BTreeMap<String, String> =
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
-        if let Some(old) = Obsolete::flags().find(|old| environment.contains_key(&keys::variable_of_flag(old.flag))) {
-            return Err(old.error(Origin::Environment));
-        }
         for key in KEYS.iter() {
             if let Some(text) = environment.get(&keys::variable(key)) {
                 layers.insert(key, text.clone(), Origin::Environment);
@@ -132,9 +127,6 @@ fn mask_urls(text: &str) -> String {
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {
-    if let Some(old) = Obsolete::find(written) {
-        return old.error(origin);
-    }
     ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written) }
 }
 
@@ -201,16 +193,6 @@ mod tests {
         assert!(rejected("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(rejected("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(rejected("top", "name = 'x'\n").contains("did you mean node.name?"));
-    }
-
-    #[test]
-    fn an_obsolete_key_or_variable_names_its_replacement() {
-        let error = rejected("obsolete", "[mq]\nscrub_interval_ms = 0\n");
-        assert!(error.ends_with("use storage.scrub_interval"), "{error}");
-
-        let variables = environment(&[("TRIUNE_MQ_SCRUB_INTERVAL_MS", "0")]);
-        let error = Layers::read(None, variables, []).unwrap_err().to_string();
-        assert!(error.ends_with("use TRIUNE_STORAGE_SCRUB_INTERVAL"), "{error}");
     }
 
     #[test]

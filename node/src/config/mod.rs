@@ -15,7 +15,6 @@ pub(crate) mod keys;
 mod layers;
 mod listener;
 mod memory;
-mod obsolete;
 mod origin;
 mod resolve;
 mod sections;
@@ -41,7 +40,6 @@ pub(crate) use self::{
     error::ConfigError,
     layers::Layers,
     listener::parse_bind,
-    obsolete::Obsolete,
     resolve::check_distinct,
     sections::{InitialMember, LogFormat, log_level as parse_log_level, parse_members},
 };

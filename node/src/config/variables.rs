@@ -1,7 +1,6 @@
 //! Finds `TRIUNE_*` variables that are probably misspelt. They cannot be errors, because other programs use the prefix.
 
 use super::keys::{self, KEYS};
-use super::obsolete::Obsolete;
 
 /// The variables of the client commands.
 pub(crate) const OF_CLIENTS: [&str; 8] = [
@@ -40,7 +39,6 @@ fn is_unknown(name: &str) -> bool {
         && !is_of_kubernetes(name)
         && !OF_CLIENTS.contains(&name)
         && of_members().all(|it| it != name)
-        && Obsolete::flags().all(|old| keys::variable_of_flag(old.flag) != name)
 }
 
 /// Whether Kubernetes may have defined the variable. For a service named `triune-x`, Kubernetes defines `TRIUNE_X_SERVICE_HOST`, `TRIUNE_X_SERVICE_PORT_ETCD`,

@@ -7,16 +7,7 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- fail "--reuse-values hides the values that this version of the chart adds; use --reset-then-reuse-values" }}
 {{- end }}
 {{- if not .Values.podSecurityContext }}
-{{- fail "podSecurityContext is missing. For OpenShift, set only its three IDs to null. For an upgrade from an older chart, use --reset-then-reuse-values" }}
-{{- end }}
-
-{{- range $user, $values := .Values.users }}
-{{- if hasKey $values "rights" }}
-{{- fail (printf "users.%s.rights no longer exists; use users.%s.permissions" $user $user) }}
-{{- end }}
-{{- end }}
-{{- if hasKey .Values.archive "keep" }}
-{{- fail "archive.keep no longer exists; use archive.retention" }}
+{{- fail "podSecurityContext is missing. For OpenShift, set only its three IDs to null" }}
 {{- end }}
 
 {{- range $source, $_ := .Values.sources }}

@@ -28,7 +28,7 @@ use triune_member::api::RequestError;
 use self::drain::PlacementClient;
 use super::client::{Channel, Target, rejected};
 use super::output::print_line;
-use super::start_command::{NewMember, StartCommand, connectable, host_port, omitted_settings};
+use super::start_command::{NewMember, StartCommand, connectable, host_port};
 use super::table::Table;
 use crate::progress::{self, Unit};
 
@@ -157,9 +157,6 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
     let start = StartCommand::new(&new, &before, &settings);
-    for warning in omitted_settings(&settings) {
-        eprintln!("warning: {warning}");
-    }
     let uses_tls = settings.iter().any(|setting| setting.starts_with("tls."));
     let response = response.into_inner();
     let member = response.member.unwrap_or_default();

@@ -78,8 +78,7 @@ impl AuditFilter {
         let mut complete_since_ms = None;
         for kind in AuditKind::ALL.into_iter().filter(|kind| self.kind.is_none_or(|wanted| wanted == *kind)) {
             let found = self.read_kind(logins.member_client(), kind).await?;
-            // Denials are stored under another name.
-            entries.extend(found.entries.into_iter().map(|entry| AuditEntry { kind: kind.name().into(), ..entry }));
+            entries.extend(found.entries);
             complete_since_ms = complete_since_ms.max(found.complete_since_ms);
         }
         entries.sort_by_key(|entry| Reverse(entry.time_ms));

@@ -25,7 +25,6 @@ pub struct CommitCounts {
     /// A compare, a guard or a `WATCH` was false.
     pub guard_failed: u64,
     /// Rejected without any effect.
-    #[serde(rename = "refused")]
     pub rejected: u64,
     /// The outcome is unknown: they may have committed.
     pub unknown: u64,

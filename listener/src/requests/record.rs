@@ -115,14 +115,6 @@ impl AuditKind {
             Self::Denial => "denial",
         }
     }
-
-    /// Returns the value of `kind` in a stored entry. Consumers of the audit topic depend on it.
-    pub(crate) const fn stored_name(self) -> &'static str {
-        match self {
-            Self::Administration | Self::Deletion => self.name(),
-            Self::Denial => "refusal",
-        }
-    }
 }
 
 /// The sender of a request.

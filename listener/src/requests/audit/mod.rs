@@ -186,7 +186,7 @@ impl Writer {
         let addr = event.caller.addr;
         let json = json!({
             "time_ms": time_ms,
-            "kind": self.kind.stored_name(),
+            "kind": self.kind.name(),
             "member": self.member,
             "port": event.port,
             "operation": event.operation,
@@ -198,7 +198,7 @@ impl Writer {
             "tcp_port": (addr.port() != 0).then(|| addr.port()),
             "client_name": text(event.caller.name),
         });
-        AuditEntry { time_ms, json: Bytes::from(json.to_string()), user: Some(event.caller.user.to_string()) }
+        AuditEntry { time_ms, json: Bytes::from(json.to_string()), user: event.caller.user.to_string() }
     }
 }
 

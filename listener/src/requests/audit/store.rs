@@ -34,9 +34,9 @@ pub struct AuditEntry {
     /// An object with the fields that the book lists.
     #[prost(bytes = "bytes", tag = "2")]
     pub json: Bytes,
-    /// The user whose quota it counts against, which is empty without a login. `None` in the entries of release 0.3.
-    #[prost(string, optional, tag = "3")]
-    pub user: Option<String>,
+    /// The user whose quota it counts against, which is empty without a login.
+    #[prost(string, tag = "3")]
+    pub user: String,
 }
 
 /// The store's only write: entries of one kind from one member. It has no effect if it repeats that member's last one.
@@ -90,11 +90,8 @@ struct Range {
     start: u64,
     #[prost(uint64, tag = "2")]
     end: u64,
-    /// The size of the entries of release 0.3, which precede all others and share one quota.
+    /// Their total size.
     #[prost(uint64, tag = "3")]
-    legacy_bytes: u64,
-    /// The size of the other entries.
-    #[prost(uint64, tag = "4")]
     bytes: u64,
 }
 
@@ -161,11 +158,7 @@ impl Partition<'_> {
         let offset = self.range.end;
         self.range.end += 1;
         put(self.rows, entry_key(self.kind, offset), entry.encode_to_vec());
-        let bytes = entry.encoded_len() as u64;
-        match &entry.user {
-            Some(user) => self.charge(user.as_bytes(), offset, bytes),
-            None => self.charge_legacy(bytes),
-        }
+        self.charge(entry.user.as_bytes(), offset, entry.encoded_len() as u64);
     }
 
     fn charge(&mut self, user: &[u8], offset: u64, bytes: u64) {
@@ -174,17 +167,6 @@ impl Partition<'_> {
         self.set_usage(user, self.usage(user) + bytes);
         while self.usage(user) > USER_BYTES_MAX {
             self.evict_oldest(user);
-        }
-    }
-
-    /// Applies the rule of release 0.3, whose log must replay to the same rows.
-    fn charge_legacy(&mut self, bytes: u64) {
-        self.range.legacy_bytes += bytes;
-        while self.range.legacy_bytes > USER_BYTES_MAX
-            && let Some(oldest) = self.rows.remove(entry_key(self.kind, self.range.start))
-        {
-            self.range.legacy_bytes -= oldest.len() as u64;
-            self.range.start += 1;
         }
     }
 
@@ -265,11 +247,11 @@ mod tests {
     use super::*;
 
     fn write(rows: &mut Rows, kind: AuditKind, id: u64, bytes: usize) {
-        write_as(rows, Some(""), kind, id, bytes);
+        write_as(rows, "", kind, id, bytes);
     }
 
-    fn write_as(rows: &mut Rows, user: Option<&str>, kind: AuditKind, id: u64, bytes: usize) {
-        let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into(), user: user.map(Into::into) }];
+    fn write_as(rows: &mut Rows, user: &str, kind: AuditKind, id: u64, bytes: usize) {
+        let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into(), user: user.into() }];
         AuditStore::apply(rows, AuditBatch { kind: kind as u32, member: "m0".into(), id, entries }).unwrap();
     }
 
@@ -305,7 +287,7 @@ mod tests {
         let mut rows = Rows::default();
         for id in 0..100 {
             let user = if id < 4 { "root" } else { "roo" };
-            write_as(&mut rows, Some(user), AuditKind::Deletion, id, 1_000_000);
+            write_as(&mut rows, user, AuditKind::Deletion, id, 1_000_000);
         }
         assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), [0, 1, 2, 3, 96, 97, 98, 99]);
         assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(50)), [96, 97, 98, 99]);
@@ -314,22 +296,13 @@ mod tests {
     #[test]
     fn many_users_are_bounded_together_and_spare_a_smaller_one() {
         let mut rows = Rows::default();
-        write_as(&mut rows, Some("root"), AuditKind::Deletion, 0, 500_000);
+        write_as(&mut rows, "root", AuditKind::Deletion, 0, 500_000);
         for id in 1..50 {
-            write_as(&mut rows, Some(&id.to_string()), AuditKind::Deletion, id, 4_000_000);
+            write_as(&mut rows, &id.to_string(), AuditKind::Deletion, id, 4_000_000);
         }
         assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0))[0], 0);
         for table in ["e", "i", "u"] {
             assert_eq!(rows.scan(table).count(), 18, "{table}");
         }
-    }
-
-    #[test]
-    fn entries_of_release_0_3_keep_their_rule_and_outlive_a_flood() {
-        let mut rows = Rows::default();
-        for id in 0..20 {
-            write_as(&mut rows, (id >= 10).then_some(""), AuditKind::Deletion, id, 1_000_000);
-        }
-        assert_eq!(offsets(&rows, AuditKind::Deletion, AuditFrom::Offset(0)), [6, 7, 8, 9, 16, 17, 18, 19]);
     }
 }

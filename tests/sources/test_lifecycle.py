@@ -1,4 +1,4 @@
-"""A source through the lifecycle of its database: dumps, replication, backlogs, clones, restores and upgrades.
+"""A source through the lifecycle of its database: dumps, replication, backlogs, clones, restores and migrations.
 
 Most tests commit numbered steps. A step inserts a row into the tracked table `orders`, publishes its number to the
 topic `steps`, and increments the cache key `steps`. So a step that is lost, duplicated or reordered shows in three
@@ -6,7 +6,6 @@ places.
 """
 
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -18,17 +17,13 @@ import psycopg
 import pytest
 import redis
 
-from sources.source import PERMISSIONS, ROLES
 from support import HOST, install
 from support.cluster import Cluster, background
 from support.postgres import Postgres, migration
-from support.processes import output
 
 NEWEST_POSTGRES = "18"
 pytestmark = [pytest.mark.long, pytest.mark.parametrize("postgres_version", ["system", NEWEST_POSTGRES])]
 
-# Release 0.3.0, whose migration is version 2 of the schema.
-SCHEMA_2_COMMIT = "b19a4777"
 MIB = 1 << 20
 TABLES = """
 CREATE TABLE orders (id int PRIMARY KEY, state text);
@@ -478,95 +473,12 @@ def test_status(servers):
     print(f"{rejecting} | {down}")
 
 
-@pytest.fixture
-def schema_2(servers):
-    """A database and a member of the release with schema 2. TRIUNE_SCHEMA_2 names its binary, and saves the build."""
-    database, member = servers.database(), servers.member()
-    member.binary = os.getenv("TRIUNE_SCHEMA_2") or install.earlier_triune(SCHEMA_2_COMMIT) / "triune"
-    # Schema 2 does not have this permission.
-    permissions = PERMISSIONS.replace(", 'pending'", "")
-    database.sql(f"{ROLES} SET ROLE installer;\n{output(member.binary, 'source', 'sql', 'postgres')}\n{permissions}")
-    assert database.sql("SELECT triune.version()") == [["2"]]
-    # The upgrade replaces the triggers on the application's tables.
-    database.sql("GRANT app TO installer")
-    # This connection stays open, with its plans of the old functions.
-    database.connection = database.connect("app")
-    database.value(TABLES)
-    member.create_topics().serve(database.url_of("reader"))
-    return database, member
-
-
-def migrate(database):
-    """Returns False if the migration refuses because transactions are waiting."""
-    with database.connect("installer") as sql:
-        try:
-            sql.execute(migration())
-        except psycopg.errors.ObjectNotInPrerequisiteState as error:
-            if "wait" not in str(error):
-                raise
-            return False
-    return True
-
-
-def test_upgrade(servers, schema_2, binary):
-    """The migration keeps tracks, permissions, the source's position, rejected calls and the history."""
-    database, member = schema_2
-    url = database.url_of("reader")
-    member.triune("topic", "create", "users", "--partitions=1")
-    database.value("""CREATE TABLE users (id int PRIMARY KEY, n int, password text);
-        INSERT INTO users VALUES (1, 1, 'secret'), (2, -9, 'secret');
-        SELECT triune.track('users', 'users', format => 'debezium', exclude => '{password}', filter => 'n > 0')""")
-    member.until("the backfill has arrived", lambda: member.records("users"))
-    database.steps(50)
-    member.catch_up()
-    member.triune("backup", backup := member.directory / "backup")
-    database.value("ALTER TABLE users RENAME password TO hash; UPDATE users SET n = n + 1")
-    database.value(REJECTED)
-
-    member.stop("m0")
-    database.steps(50)
-    assert not migrate(database)
-    assert database.sql("SELECT triune.version()") == [["2"]]
-    member.serve(url).until("nothing is waiting", lambda: migrate(database))
-    assert database.sql("SELECT triune.version(), failure, outdated FROM triune.tracked") == [["3", "", ""]] * 2
-    # The old binary must leave these alone, and so must a second run of the migration.
-    database.steps(50)
-    database.value("UPDATE users SET n = n + 1")
-    member.await_state("waiting")
-    assert migrate(database)
-
-    def check(member):
-        member.catch_up()
-        member.has_steps(range(1, 151))
-        events = list(map(json.loads, member.records("users", "%s")))
-        assert [event["after"] for event in events] == [{"id": 1, "n": n} for n in (1, 2, 3)]
-        positions = [event["source"]["lsn"] for event in events]
-        assert positions == sorted(set(positions))
-
-    member.binary = binary
-    member.redis.set("order:150", "stale")
-    check(member.serve(url))
-    assert member.redis.get("order:150") is None
-
-    # The history since the backup has calls of both versions.
-    member.stop("m0")
-    member = servers.restore(backup, database)
-    member.triune("source", "resume", "shop")
-    check(member)
-    member.triune("topic", "alter", "narrow", "--partitions=2")
-    member.triune("source", "retry", "shop")
-    member.catch_up()
-    assert member.records("narrow") == ["key"]
-    database.value("SELECT triune.untrack('users'), triune.track('users', topic => 'users')")
-
-
-def test_upgrade_while_writing(schema_2, binary):
-    """Writes to a tracked table wait for the migration, and none fails or is lost."""
-    database, member = schema_2
+def test_migration_while_writing(servers):
+    """The migration can run again, and no write to a tracked table fails or is lost meanwhile."""
+    database, member = servers.running()
     done = threading.Event()
 
     def load():
-        # The pauses let the outbox become empty.
         while not done.wait(member.random.uniform(0, 0.1)):
             database.steps(1)
 
@@ -577,12 +489,9 @@ def test_upgrade_while_writing(schema_2, binary):
     thread = background(load)
     try:
         member.until("the application writes", partial(has_written, 10))
-        for _ in range(2):
-            member.until("nothing is waiting", lambda: migrate(database))
-            member.until("the application writes", partial(has_written, database.last_step + 10))
+        database.sql(migration())
+        member.until("the application writes", partial(has_written, database.last_step + 10))
     finally:
         done.set()
         thread.join()
-    member.binary = binary
-    member.serve(database.url_of("reader")).catch_up()
-    member.has_steps(range(1, database.last_step + 1))
+    member.has_all(database)

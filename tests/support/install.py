@@ -196,19 +196,6 @@ def debezium():
     return once(f"debezium-{version}", build, stamp="complete")
 
 
-def earlier_triune(commit):
-    """A debug build of a commit of this repository."""
-
-    def build(directory):
-        with tempfile.TemporaryDirectory() as tree:
-            run("git", "archive", f"--output={tree}/tree.tar", commit, cwd=ROOT)
-            run("tar", "xf", "tree.tar", cwd=tree)
-            run("cargo", "build", "--quiet", "--locked", "--bin=triune", "--target-dir=target", cwd=tree)
-            shutil.copy(f"{tree}/target/debug/triune", directory)
-
-    return once(f"triune-{commit}", build, stamp="complete")
-
-
 def kafka_java_client():
     return once(f"kafka-clients/java-{KAFKA_VERSION}", lambda it: jars(it, *KAFKA_CLIENT_JARS))
 

@@ -267,20 +267,16 @@ async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
 }
 
 #[tokio::test]
-async fn the_migration_upgrades_version_1_and_rejects_a_later_one() {
-    let server = Mariadb::start(&[]);
-    server.sql(include_str!("mariadb/version-1.sql"));
+async fn a_database_of_another_version_is_rejected() {
+    let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    assert!(matches!(outbox.read(1, 1).await, Err(Error::NotInstalled(_))));
-    server.sql(MIGRATION);
-    assert_eq!(read(&mut outbox).await.position, position(7));
-    assert_eq!(outbox.retry().await.unwrap(), 1);
-    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL rejected"]);
-    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL waiting"]);
-
-    server.sql("CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC RETURN 3");
-    assert!(server.try_sql(MIGRATION).unwrap_err().contains("a later version"));
-    assert!(outbox.read(1, 1).await.unwrap_err().to_string().contains("it has version 3"));
+    for (version, advice) in [(2, "an earlier build"), (4, "a later version")] {
+        server.sql(&format!("CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC RETURN {version}"));
+        assert!(server.try_sql(MIGRATION).unwrap_err().contains(advice));
+        assert!(outbox.read(1, 1).await.unwrap_err().to_string().contains(&format!("it has version {version}")));
+    }
+    server.sql("DROP FUNCTION triune.version; ALTER TABLE triune.rejected DROP seq");
+    assert!(server.try_sql(MIGRATION).unwrap_err().contains("an earlier build"));
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         ("1184 -1", r#""2020-01-02 03:04:05+00""#),
         ("1266 -1", "03:04:05-02:30"),
     ];
-    let mut seeds = vec![br#"{"table":"t"}|t|debezium|c|{}||{}|a|b||{"key":[]}"#.to_vec()];
+    let mut seeds = Vec::new();
     for format in ["json", "debezium", "debezium_with_schema"] {
         seeds.extend(values.map(|(kind, value)| {
             format!("1|t|{format}|u|{{id}}|(1,)|(1,{value})|k:{{v}}|default||public||t||23 -1 id|{kind} v").into_bytes()

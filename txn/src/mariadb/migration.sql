@@ -1,8 +1,7 @@
 -- Triune as the outbox of a MariaDB server, version 10.6 or later.
 --
 -- The commands that a transaction gives to triune.apply take effect in Triune exactly once, together, and only if the
--- transaction commits. Run this script with the client `mariadb`; it can be run again, and it upgrades an
--- earlier version in place. Then:
+-- transaction commits. Run this script with the client `mariadb`; it can be run again. Then:
 --
 --     GRANT EXECUTE ON PROCEDURE triune.apply TO the_user_of_your_application;
 --     GRANT EXECUTE ON triune.* TO the_user_in_the_url_of_triune;
@@ -18,11 +17,17 @@ USE triune;
 DELIMITER //
 BEGIN NOT ATOMIC
     DECLARE installed INT;
-    -- A new server and version 1 have no such function.
+    -- A new server has no such function.
     DECLARE CONTINUE HANDLER FOR 1305 BEGIN END;
     SET installed = triune.version();
-    IF installed > 2 THEN
+    IF installed > 3 THEN
         SIGNAL SQLSTATE '55000' SET MESSAGE_TEXT = 'triune: this server has a later version; use the migration of that Triune';
+    -- Nor has the first version, whose table `rejected` lacks the column `seq`.
+    ELSEIF installed < 3 OR (
+        SELECT SUM(column_name = 'seq') FROM information_schema.columns WHERE table_schema = 'triune' AND table_name = 'rejected'
+    ) = 0 THEN
+        SIGNAL SQLSTATE '55000' SET MESSAGE_TEXT =
+            'triune: the database triune is from an earlier build; let that build apply what waits, drop it, and run this again';
     END IF;
 END //
 DELIMITER ;
@@ -39,25 +44,24 @@ CREATE TABLE IF NOT EXISTS calls (
 
 -- At most one row: the cluster that reads this server, and its last batch that was deleted here.
 CREATE TABLE IF NOT EXISTS state (
-    id      TINYINT PRIMARY KEY CHECK (id = 1),
-    cluster TEXT,
-    batch   BIGINT UNSIGNED NOT NULL
+    id         TINYINT PRIMARY KEY CHECK (id = 1),
+    cluster    TEXT,
+    batch      BIGINT UNSIGNED NOT NULL,
+    is_knocked BOOLEAN NOT NULL DEFAULT FALSE
 ) ENGINE = InnoDB;
-ALTER TABLE state ADD COLUMN IF NOT EXISTS is_knocked BOOLEAN NOT NULL DEFAULT FALSE;
 
 -- The calls that Triune has refused, those with commands that failed, and notices, whose list of commands is empty.
 -- CALL triune.retry() to repeat them, or delete them when you have dealt with them. Times are in UTC.
+-- `failed` is NULL if the whole call is missing. Otherwise it lists the positions of the missing commands, from 0.
 CREATE TABLE IF NOT EXISTS rejected (
     txn         BINARY(16)  PRIMARY KEY,
     commands    LONGTEXT    NOT NULL,
     reason      LONGTEXT    NOT NULL,
     called_at   DATETIME(3) NOT NULL,
-    rejected_at DATETIME(3) NOT NULL
+    rejected_at DATETIME(3) NOT NULL,
+    seq         BIGINT UNSIGNED NOT NULL DEFAULT 0,
+    failed      TEXT
 ) ENGINE = InnoDB;
--- `failed` is NULL if the whole call is missing. Otherwise it lists the positions of the missing commands, from 0.
-ALTER TABLE rejected
-    ADD COLUMN IF NOT EXISTS seq BIGINT UNSIGNED NOT NULL DEFAULT 0,
-    ADD COLUMN IF NOT EXISTS failed TEXT;
 
 -- Rejected calls that wait for another attempt. They go before all of `calls`.
 CREATE TABLE IF NOT EXISTS retries (
@@ -386,6 +390,6 @@ BEGIN
 END //
 
 -- Last, so that Triune reads nothing from a migration that has stopped halfway.
-CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 2 //
+CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 3 //
 
 DELIMITER ;

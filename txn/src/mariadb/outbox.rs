@@ -17,8 +17,7 @@ use crate::source::{
     Settlement, TxnId,
 };
 
-/// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
-/// an earlier version in place.
+/// The script for the client `mariadb` that creates the database `triune`. It can be run again.
 pub const MIGRATION: &str = include_str!("migration.sql");
 
 /// The [`Outbox`] of a server that has run [`MIGRATION`]. Its user needs `EXECUTE` on `triune.*`.
@@ -213,7 +212,7 @@ fn unexpected() -> Error {
 }
 
 /// What `triune.version()` returns after [`MIGRATION`].
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// A response includes no further call once it has this many invalidations.
 const INVALIDATIONS_MAX: usize = 1_000;
 const RANGES_MAX: usize = 1_000;

@@ -27,7 +27,6 @@ pub const MIGRATION: &str = concat!(
     include_str!("migration/tracks.sql"),
     include_str!("migration/reader.sql"),
     include_str!("migration/rights.sql"),
-    include_str!("migration/upgrade.sql"),
 );
 
 /// The [`Outbox`] of a database that has run [`MIGRATION`]. Its role needs the permission `source` of `triune.allow`.
@@ -133,8 +132,7 @@ impl PostgresOutbox {
         let is_replay = state.hint.is_none();
         // A page is applied only as the batch after its position. Unlike places in the WAL, the numbers of batches also
         // rise across a retry, a failover and a move to another server.
-        let first_lsn =
-            state.position.batch.cast_signed().saturating_mul(LSNS_PER_BATCH).saturating_add(state.lsn_base);
+        let first_lsn = state.position.batch.cast_signed().saturating_mul(LSNS_PER_BATCH);
         let mut prefix = Prefix { rows: Vec::new(), is_cut: false, more_until: None };
         let mut transactions = 0;
         let mut calls = 0;
@@ -348,7 +346,6 @@ struct Summary {
     /// `None` while the history is replayed.
     hint: Option<String>,
     position: OutboxPosition,
-    lsn_base: i64,
     is_probed: bool,
     highest_seq: Option<i64>,
 }
@@ -367,9 +364,8 @@ impl Summary {
                 cluster: text(4).map(str::to_owned),
                 batch: number(5).unwrap_or(0).cast_unsigned(),
             },
-            lsn_base: number(6).unwrap_or(0),
-            is_probed: text(7) == Some("true"),
-            highest_seq: number(8),
+            is_probed: text(6) == Some("true"),
+            highest_seq: number(7),
         })
     }
 }
@@ -378,7 +374,11 @@ fn check_version(version: i64) -> Result<(), Error> {
     if version == VERSION {
         return Ok(());
     }
-    let advice = if version < VERSION { "the schema must be upgraded" } else { "upgrade Triune first" };
+    let advice = if version < VERSION {
+        "it is from an earlier build; let that build apply what waits, drop the schema, and run the migration"
+    } else {
+        "upgrade Triune first"
+    };
     Err(Error::NotInstalled(format!("its schema has version {version}, and this Triune needs {VERSION}: {advice}")))
 }
 
@@ -404,7 +404,6 @@ fn render(row: &Row, origin: Origin<'_>) -> Result<parts::Row, Error> {
         rendered.problem = decoded.problem.map(|problem| problem.to_string());
     } else if let Some(args) = get::<Option<Vec<&[u8]>>>(row, "args")? {
         rendered.calls.push(match args[..] {
-            // Version 2 of the schema has written `DEL`.
             [_, key] if get(row, "invalidates")? => invalidation(db, key, n),
             _ => command(db, args.into_iter().map(Bytes::copy_from_slice).collect(), n, origin),
         });
@@ -493,7 +492,7 @@ fn classify(error: connector::Error) -> Error {
 }
 
 /// What `triune.version()` returns after [`MIGRATION`].
-const VERSION: i64 = 3;
+const VERSION: i64 = 4;
 /// What a batch takes. A row becomes up to four calls, so a whole part always fits.
 const CALLS_MAX: usize = 4 * parts::ROWS_MAX;
 /// One more row shows that the last part is whole.

@@ -237,8 +237,8 @@ impl Source {
             if matches!(cursor.state, CursorState::Resumed { skips_history: true }) {
                 cursor.rewind = None;
             } else if !is_adopted_again || was_rewound_since_skip {
-                // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
-                cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.position());
+                // A cursor that never ran has no place in the history.
+                cursor.rewind = cursor.was_started.then(|| cursor.position());
             }
             // Continue from a number that neither the cursor nor the database has used. If the database is later
             // restored to a state from before the adoption, its position cannot be mistaken for the current one.

@@ -16,8 +16,8 @@ mod reading;
 mod script;
 mod server;
 mod tracking;
-mod upgrade;
 mod values;
+mod versions;
 
 use std::time::Duration;
 

@@ -33,12 +33,17 @@ async fn the_format_json_is_that_of_to_json() {
     assert_eq!(record.args[3], server.sql("SELECT to_json(t) FROM t"));
 }
 
-/// Version 2 has PostgreSQL do the arithmetic.
+/// The expected numbers come from PostgreSQL's own arithmetic.
 #[tokio::test]
-async fn debezium_values_are_those_of_the_previous_schema() {
-    let old = Postgres::start();
-    old.sql(&format!("{}{}", include_str!("schema-2.sql"), tracked(ROW, "debezium")));
-    let expected: Value = old.sql("SELECT change[7] FROM triune.calls").parse().unwrap();
+async fn the_format_debezium_converts_each_type() {
+    let expected = r#"{"id":1,"a \"b":true,"text":"x,\"\\(\n\u0001ü)","empty":"","nothing":null,"bpchar":"a  ",
+        "float8":1e+100,"float4":"NaN","exact":"-1.50","oid":7,"bytea":"AP8=","json":"{\"a\": [1]}","money":"-1234.50",
+        "date":[19782,-735160,2146033979,-2147472691],"time":[86400000000,3723040000],"ms":3723400,
+        "timetz":["19:32:03.4Z","01:00:00Z"],"timestamp":[-1,-62167219200000000,9223372036854775807],
+        "stamp":[-315619199500,-9223372036832400000],"timestamptz":["2020-01-02T01:04:05.600000Z","infinity"],
+        "interval":"1 day","varchar":["a",null,"NULL","\"{,"],"int4":[],"box":["(1,1),(0,0)","(2,2),(0,0)"],
+        "array":["\"a\"","null"],"uuid":"a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11","int4range":"[1,2)"}"#;
+    let expected: Value = expected.parse().unwrap();
     let server = migrated(&[]);
     server.sql(&tracked(ROW, "debezium"));
     assert_eq!(values(&server).await[0]["after"], expected);

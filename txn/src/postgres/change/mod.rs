@@ -12,10 +12,7 @@ mod image;
 mod layout;
 mod value;
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-
-use serde_json::value::RawValue;
 
 pub(super) use self::event::{Event, Origin};
 use self::image::Image;
@@ -62,11 +59,7 @@ enum Format {
 impl<'a> Change<'a> {
     pub(super) fn decode(self) -> Decoded<'a> {
         let mut decoded = Decoded::default();
-        if self.0.len() <= TRACEPARENT {
-            self.decode_version_2(&mut decoded);
-        } else {
-            decoded.problem = self.decode_images(&mut decoded).err();
-        }
+        decoded.problem = self.decode_images(&mut decoded).err();
         if self.at(PROBLEM).is_some() {
             decoded.event = None;
             decoded.problem = None;
@@ -147,25 +140,6 @@ impl<'a> Change<'a> {
         }
         decoded.event = Some(event);
         Ok(())
-    }
-
-    /// The history and `triune.rejected` can have changes of the previous schema, whose trigger built keys and JSON.
-    fn decode_version_2(self, decoded: &mut Decoded<'a>) {
-        let text = |position| self.at(position).map(str::to_owned);
-        let member = |position, name: &str| {
-            let members: BTreeMap<String, &RawValue> = serde_json::from_str(self.at(position)?).ok()?;
-            members.get(name).map(|value| value.get().to_owned())
-        };
-        decoded.cache_keys.extend([8, 9].into_iter().filter_map(text));
-        decoded.event = self.at(OP).map(|_| Event {
-            key: text(KEY),
-            before: text(BEFORE),
-            after: text(AFTER),
-            table: ["schema", "table"].map(|name| member(1, name).unwrap_or_default()),
-            key_fields: member(11, "key").unwrap_or_default(),
-            row_fields: member(11, "row").unwrap_or_default(),
-            ..self.event()
-        });
     }
 
     /// Returns the event without anything of the row.

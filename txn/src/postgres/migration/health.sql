@@ -160,7 +160,7 @@ END $$;
 CREATE OR REPLACE VIEW triune.tracked AS
 WITH rejections AS MATERIALIZED (
     SELECT change[1] AS of_table, change[9] AS track, max(committed_at) AS at, min(change[10]) AS problem FROM triune.rejected
-    WHERE cardinality(change) > 12 AND NOT is_superseded GROUP BY 1, 2
+    WHERE change IS NOT NULL AND NOT is_superseded GROUP BY 1, 2
 )
 SELECT relation, name, (s).topic, (s).invalidate, (s).database, (s).key, (s).format, health.columns, (s).filter,
     CASE WHEN NOT (s).backfill THEN 'off' WHEN is_running THEN 'running' ELSE 'done' END AS backfill,

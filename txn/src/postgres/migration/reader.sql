@@ -72,10 +72,10 @@ CREATE OR REPLACE FUNCTION triune.key_in(image text, places integer[]) RETURNS t
     SELECT CASE cardinality(places) WHEN 1 THEN triune.field_of(image, places[1]) ELSE triune.fields_at(image, places)::text END
 $$;
 
--- A hash of the topic and the key of a change's record. For a change of version 2, only the topic is known.
+-- A hash of the topic and the key of a change's record.
 CREATE OR REPLACE FUNCTION triune.subject_of(change text[]) RETURNS bigint LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN change[4] IS NOT NULL THEN hashtextextended(change[2] || CASE WHEN cardinality(change) <= 12 THEN ''
-        ELSE triune.key_in(change[CASE change[4] WHEN 'd' THEN 6 ELSE 7 END], triune.key_places(change[5], change[15 : ])) END, 0) END
+    SELECT CASE WHEN change[4] IS NOT NULL THEN hashtextextended(change[2]
+        || triune.key_in(change[CASE change[4] WHEN 'd' THEN 6 ELSE 7 END], triune.key_places(change[5], change[15 : ])), 0) END
 $$;
 
 CREATE OR REPLACE FUNCTION triune.size_of(args bytea[], change text[]) RETURNS integer LANGUAGE sql STABLE AS $$
@@ -166,7 +166,7 @@ BEGIN
     END IF;
     seq := coalesce(state.seq + 1, lowest);
     summary := ARRAY[triune.version(), state.server_start = pg_postmaster_start_time(), hint, state.cluster, state.batch,
-        state.lsn_base, state.is_knocked, highest_seq]::text[];
+        state.is_knocked, highest_seq]::text[];
     RETURN NEXT;
 END $$;
 
@@ -339,11 +339,11 @@ $$;
 -- A rejected change must not be repeated once its key has a newer record. Repeated transactions have negative ids.
 CREATE OR REPLACE FUNCTION triune.supersede(txns bigint[], lasts bigint[]) RETURNS void LANGUAGE sql AS $$
     WITH newer AS MATERIALIZED (
-        SELECT m.seq, c.txn, c.n, unnest(ARRAY[triune.subject_of(c.change), triune.subject_of(c.change[1 : 12])]) AS subject
+        SELECT m.seq, c.txn, c.n, triune.subject_of(c.change) AS subject
         FROM unnest(txns, lasts) AS part (txn, last_n)
         JOIN triune.commits AS m ON m.txn = part.txn
         JOIN triune.calls AS c ON c.txn = part.txn AND c.n <= part.last_n
-        WHERE c.change[4] IS NOT NULL AND c.change[10] IS NULL AND cardinality(c.change) > 12
+        WHERE c.change[4] IS NOT NULL AND c.change[10] IS NULL
             AND (c.change[4] <> 'u' OR triune.is_published_update(c.change))
     ), rejected AS (
         UPDATE triune.rejected SET is_superseded = true

@@ -78,3 +78,8 @@ BEGIN
         EXECUTE format('REVOKE ALL ON %s FROM %s', given.object, given.role);
     END LOOP;
 END;
+
+PERFORM set_config('search_path', old_path, true);
+END $migration$;
+
+-- +goose StatementEnd

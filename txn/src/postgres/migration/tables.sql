@@ -64,7 +64,7 @@ IF installed IS NULL THEN
     --   2 the topic          5, 8 the templates of the key and the cache key       10 why it cannot be published
     --   3 the format         6, 7 the images of the row before and after           11, 13 the schema and the table
     --  12 the trace context  14 whether the key is escaped                         15 and later, the images' columns
-    -- `command_at` identifies the client's command. The history may have changes of version 2, which end at 12.
+    -- `command_at` identifies the client's command.
     CREATE TABLE triune.calls (
         txn         bigint   NOT NULL DEFAULT triune.current_txn(),
         n           bigint   NOT NULL DEFAULT triune.wal_position(),
@@ -106,8 +106,7 @@ IF installed IS NULL THEN
         settled      bigint  NOT NULL DEFAULT 0,     -- the rows, calls and bytes that triune.applied has ever had
         logged       bigint  NOT NULL DEFAULT 0,
         logged_bytes bigint  NOT NULL DEFAULT 0,
-        delivered    bigint  NOT NULL DEFAULT 0,     -- how many of those calls the cluster has; fewer after a restore
-        lsn_base     bigint  NOT NULL DEFAULT 0      -- above the positions that version 2 has given to its records
+        delivered    bigint  NOT NULL DEFAULT 0      -- how many of those calls the cluster has; fewer after a restore
     ) WITH (vacuum_truncate = false);
 
     -- The history: a row for each batch, with the state before it. Its calls are numbered up to `logged`. A batch that
@@ -148,9 +147,7 @@ IF installed IS NULL THEN
     -- Text, for the key of a record. A driver that asks for the type of a parameter does not know this one, and so
     -- sends an integer or a uuid as its text.
     CREATE DOMAIN triune.record_key AS text;
-END IF;
 
-IF installed IS DISTINCT FROM 3 THEN
     -- The first argument of a track's triggers. It names no object by its number, so it is the same in every database.
     CREATE TYPE triune.settings AS (
         name text, topic text, invalidate text, database integer, key text, filter text, format text, backfill boolean,

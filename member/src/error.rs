@@ -34,7 +34,7 @@ pub enum StateError {
     Older(#[from] OlderFormat),
 }
 
-/// A data directory or a backup has a format from before [`ClusterVersion::OLDEST`].
+/// A data directory or a snapshot has a format from before [`ClusterVersion::OLDEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the data was written by an earlier build of Triune, in a format that this build cannot read; it was not changed. \
@@ -43,27 +43,9 @@ pub enum StateError {
 pub struct OlderFormat;
 
 impl OlderFormat {
-    /// Fails if this binary no longer reads data of this `format`, which is a cluster version.
+    /// Fails if this binary does not read data of this `format`, which is a cluster version.
     pub(crate) fn check(format: u32) -> Result<(), Self> {
         if format < ClusterVersion::OLDEST.0.into() { Err(Self) } else { Ok(()) }
-    }
-}
-
-/// A data directory or an archive is from a cluster with this many global groups.
-///
-/// Release 0.3 could form a cluster with several groups that were on every member, like group 0. Only a backup of such a
-/// cluster can still be read. Its groups other than 0 become data groups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the data is from a cluster with several global groups (--groups {0}), which this release cannot run; it was not \
-     changed. Run it with the release that wrote it, take a backup, and restore that backup with this release"
-)]
-pub struct GlobalGroups(u32);
-
-impl GlobalGroups {
-    /// Fails if `count`, which includes group 0, is more than 1.
-    pub(crate) const fn check(count: u32) -> Result<(), Self> {
-        if count > 1 { Err(Self(count)) } else { Ok(()) }
     }
 }
 
@@ -126,9 +108,6 @@ pub enum Fatal {
     /// The log is corrupt, and the others have no quorum to repair it or to replace the disk. Keep the data.
     #[error("the log of group {0} is corrupt")]
     Faulty(GroupId),
-    /// Restore a backup of the cluster.
-    #[error(transparent)]
-    GlobalGroups(#[from] GlobalGroups),
     /// Restart with the cluster's protocols.
     #[error("this cluster uses {cluster}, not {mine}; start this member with --protocol {cluster}")]
     Protocols { mine: String, cluster: String },

@@ -5,10 +5,7 @@ use triune_transport::{GroupId, NodeId};
 /// The group that every member has. It holds the system tables and the users.
 pub const FIRST_GROUP: GroupId = GroupId(0);
 
-/// Added data groups are numbered from here on, without gaps.
-///
-/// Only a cluster that was restored from a backup with [global groups](crate::store::GlobalGroups) has data groups with
-/// lower numbers. Those are numbered from 1, also without gaps.
+/// Data groups are numbered from here on, without gaps.
 pub const FIRST_DATA_GROUP: GroupId = GroupId(2_000);
 
 /// The maximum number of data groups that a cluster can have.
@@ -16,7 +13,7 @@ pub const DATA_GROUPS_MAX: u32 = 256;
 
 /// Whether a data group can have this number. Only some members host such a group, as [`crate::placement`] decides.
 pub const fn is_data_group(group: GroupId) -> bool {
-    group.0 != FIRST_GROUP.0 && group.0 < FIRST_DATA_GROUP.0 + DATA_GROUPS_MAX
+    group.0 >= FIRST_DATA_GROUP.0 && group.0 < FIRST_DATA_GROUP.0 + DATA_GROUPS_MAX
 }
 
 /// Identifies a call, which is one request of an API to its own member. The API chooses it and never reuses it while

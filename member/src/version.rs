@@ -7,7 +7,7 @@
 //!    understands the new one. A new cluster starts with the newest version of its first leader.
 //! 2. Nothing that a version adds is logged, stored or sent to a peer before the cluster has that version.
 //! 3. A binary understands every version from [`ClusterVersion::OLDEST`] to its newest. It stops at the first command,
-//!    state or peer with a higher one. It rejects a data directory or backup with a lower one. The data stays as it is.
+//!    state or peer with a higher one. It rejects data with a lower one, and leaves that data as it is.
 
 use std::fmt;
 
@@ -17,18 +17,14 @@ pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
     /// The lowest version that this binary understands. Development builds with other formats used the numbers below.
-    pub const OLDEST: Self = Self(29);
-    /// The cluster can have a name.
-    pub const CLUSTER_NAME: Self = Self(30);
-    /// A fence belongs to one attempt to promote a standby, and can be lifted.
-    pub const SWITCHOVER: Self = Self(31);
-    /// The cluster's state has the archive's recipients.
-    pub const ARCHIVE_RECIPIENTS: Self = Self(31);
-    /// The queue records what a rewind has skipped and interrupted. A cluster that is created with this version has
-    /// short revisions after a rewind.
-    pub const REWIND_GAPS: Self = Self(31);
+    pub const OLDEST: Self = Self(32);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::REWIND_GAPS;
+    pub const NEWEST: Self = Self::OLDEST;
+    /// A version that no release has. With it, a test of a rolling upgrade lets this binary act as its successor.
+    pub const TEST: Self = Self(Self::NEWEST.0 + 1);
+    /// The highest version whose rows this build can load.
+    pub(crate) const READABLE_MAX: Self =
+        if cfg!(any(debug_assertions, feature = "testing")) { Self::TEST } else { Self::NEWEST };
 }
 
 impl Default for ClusterVersion {

@@ -93,7 +93,7 @@ pub(crate) use segments::SegmentStore;
 pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
 pub(crate) use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
 pub(crate) use sizes::{
-    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
+    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
 };
 
 #[cfg(doctest)]

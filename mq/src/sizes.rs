@@ -12,10 +12,7 @@ pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// The maximum number of partitions that one topic can have.
 pub(crate) const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
-/// The maximum of [`GroupLayout::count`](crate::GroupLayout::count).
-pub(crate) const GLOBAL_GROUPS_MAX: u32 = 64;
-
-/// The number of the first data group that is added. Data groups have only partitions.
+/// The number of the first data group. Data groups have only partitions.
 pub(crate) const FIRST_DATA_GROUP: u32 = 2_000;
 
 /// The maximum number of data groups.

@@ -96,19 +96,14 @@ pub mod backup {
         let mut group: Vec<u8> = Vec::new();
         let written = snapshot::write(rows, &super::stores().state_tables(), |piece| group.write_all(&piece))?;
         group.extend(written.bytes.to_le_bytes());
-        let header = Header {
-            file_bytes: 0,
-            cluster: ClusterId(1),
-            index: 1,
-            revision: 6,
-            groups: 1,
-            data_groups: 0,
-            taken_ms: 0,
+        let header =
+            Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, data_groups: 0, taken_ms: 0 };
+        let body = |data_groups: u32| {
+            [Header { data_groups, ..header }.encode(), group.repeat(1 + data_groups as usize)].concat()
         };
-        let body = |groups: u32| [Header { groups, ..header }.encode(), group.repeat(groups as usize)].concat();
         let mut of_etcd = Vec::new();
         etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut of_etcd)?;
-        Ok([body(1), body(2), of_etcd])
+        Ok([body(0), body(1), of_etcd])
     }
 
     /// Makes a file of a body that a fuzzer has changed, with valid checksums, so that its rows are reached.

@@ -65,14 +65,11 @@ pub struct Identity {
     /// The consensus protocols, as written in the settings.
     #[prost(string, tag = "13")]
     pub protocols: String,
-    /// The number of groups that are on every member. Only release 0.3 wrote more than 1.
-    #[prost(uint32, tag = "14")]
-    pub groups: u32,
     /// The ids of the member's stores, sorted. Empty until they are recorded.
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
-    /// The oldest cluster version that the build which created the directory could read. A build that no longer reads
-    /// this one rejects the directory before it opens any other file.
+    /// The oldest cluster version that the build which created the directory could read. A build that cannot read this
+    /// one rejects the directory before it opens any other file.
     #[prost(uint32, tag = "16")]
     pub format: u32,
     /// Whether the log has been created. If it is then missing, the member has lost its votes.
@@ -155,7 +152,6 @@ impl Identity {
             initial_cluster: self.initial_cluster,
             log_salt: self.log_salt(),
             protocols: self.protocols.clone(),
-            groups: self.groups,
             stores: self.stores.clone(),
             format: self.format,
             has_log: self.has_log,
@@ -208,7 +204,11 @@ impl Identity {
         out
     }
 
-    fn decode_file(bytes: &[u8]) -> Result<Self, IdentityError> {
+    /// Decodes the bytes of an identity file.
+    ///
+    /// # Errors
+    /// If they are corrupt, or have another format version.
+    pub fn decode_file(bytes: &[u8]) -> Result<Self, IdentityError> {
         let (head, rest) = bytes.split_at_checked(16).ok_or(IdentityError::Corrupt)?;
         let (crc, body) = rest.split_at_checked(4).ok_or(IdentityError::Corrupt)?;
         let (magic, numbers) = head.split_at(8);

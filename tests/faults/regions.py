@@ -33,10 +33,7 @@ class Regions:
 
     def start_primary(self):
         primary = self.primary
-        primary.flags.append(f"--archive={self.url}")
-        # The measurements also run on earlier binaries, which always allow a standby.
-        if "--archive-allow-standby" in triune(primary, "start", "--help"):
-            primary.flags.append("--archive-allow-standby")
+        primary.flags += [f"--archive={self.url}", "--archive-allow-standby"]
         primary.start_all(self.data_groups)
         primary.spread_slots()
         triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")

@@ -35,11 +35,7 @@ def cut_times(proxy):
 def await_cuts(regions, count):
     proxy = regions.proxies["primary"]
     wanted = len(cut_times(proxy)) + count
-    # Release 0.3.0 pauses for five minutes, which is longer than `until` waits.
-    deadline = time.monotonic() + 400
-    while len(cut_times(proxy)) < wanted:
-        assert time.monotonic() < deadline, "the archive has stopped"
-        time.sleep(0.1)
+    regions.primary.until("the archive continues", lambda: len(cut_times(proxy)) >= wanted)
 
 
 @pytest.mark.parametrize(("load", "dollars_max"), [("idle", 59), ("busy", 100)])

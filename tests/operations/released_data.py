@@ -1,6 +1,7 @@
-"""Writes and reads tests/fixtures: for each release, the data directories of three members, a backup and an archive.
+"""Writes and reads a fixture: the data directories of three members, a backup and an archive.
 
-The directories contain the members' addresses, so this needs a private network namespace.
+Each release commits one to tests/fixtures. The directories contain the members' addresses, so this needs a private
+network namespace.
 
 The members were killed, so their newest writes are only in their logs. Nothing in a fixture expires before the year
 2100.
@@ -19,9 +20,9 @@ from support import HOST, ROOT
 from support.binary import triune_binary
 from support.cluster import FIRST_DATA_GROUP, MEMBERS, PORTS, SIZE, Cluster
 
-FLAGS = ["--protocol=raft,2000=paxos,2001=zab", "--cache-memory-databases=8"]
+FLAGS = ["--protocol=raft,2000=paxos,2001=zab"]
 FIXTURES = ROOT / "tests/fixtures"
-RELEASES = sorted(FIXTURES.iterdir(), key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)])
+RELEASES = sorted(FIXTURES.glob("*"), key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)])
 NAMES = [f"m{member}" for member in MEMBERS]
 YEAR_2100_MS = 4_102_444_800_000
 CENTURY_MS = 100 * 365 * 24 * 3_600_000
@@ -55,11 +56,6 @@ def new_cluster(size=SIZE):
     cluster.ports = [{name: 4000 + 100 * member + at for at, name in enumerate(PORTS)} for member in range(size)]
     cluster.advertised = [ports["peer"] for ports in cluster.ports]
     return cluster
-
-
-def has_global_groups(fixture):
-    """Whether the release ran with `--groups`. Then this build reads only its backup."""
-    return fixture.name == "0.3.0"
 
 
 def restore(source, cluster):

@@ -1,7 +1,4 @@
-"""This build reads the data directories, the backup and the archive of each release.
-
-Of a release that ran with several global groups, it reads only the backup.
-"""
+"""This build reads the data directories, the backup and the archive of each release, and of itself."""
 
 import subprocess
 
@@ -14,7 +11,18 @@ from support.isolation import PRIVATE_NETWORK
 
 pytestmark = [pytest.mark.isolated(*PRIVATE_NETWORK), pytest.mark.usefixtures("binary")]
 
-each_release = pytest.mark.parametrize("fixture", RELEASES, ids=lambda path: path.name)
+# None stands for this build. That also tests tests/make_fixture.py, which otherwise runs only for a release.
+each_release = pytest.mark.parametrize(
+    "release", [*RELEASES, None], ids=lambda path: path.name if path else "unreleased"
+)
+
+
+def fixture_of(release, tmp_path):
+    if release:
+        return release
+    fixture = tmp_path / "unreleased"
+    released_data.make(fixture)
+    return fixture
 
 
 def check_backup(fixture, members):
@@ -37,38 +45,26 @@ def check_directories_and_archive(fixture):
         check_contents(fixture, cluster, "the archive")
 
 
-def check_both_are_rejected(fixture):
-    """The error must advise a backup, which the old release can take only if its files are unchanged."""
-
-    def files():
-        return {path: path.read_bytes() for path in cluster.data_dir(0).rglob("*") if path.is_file()}
-
-    with new_cluster() as cluster:
-        unpack(fixture, cluster)
-        before = files()
-        cluster.start(0)
-        status = cluster.processes["m0"].wait(TIMEOUT_SECONDS)
-        cluster.stop("m0")
-        assert files() == before
-
-        command = [cluster.binary, "restore", cluster.directory / "archive", f"--data-dir={cluster.directory}/new"]
-        restored = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-        for code, error in (status, cluster.log("m0").splitlines()[-1]), (restored.returncode, restored.stderr):
-            assert code == 1, error
-            assert all(word in error for word in ("groups", "backup", "restore")), error
-
-
 @each_release
-@pytest.mark.case("gate", members=5)
-@pytest.mark.case("long", members=3)
-@pytest.mark.case("long", members=1)
-def test_backup(fixture, members):
-    check_backup(fixture, members)
+@pytest.mark.gate
+def test_directories_archive_and_backup(release, tmp_path):
+    fixture = fixture_of(release, tmp_path)
+    check_directories_and_archive(fixture)
+    check_backup(fixture, members=5)
 
 
 @each_release
 @pytest.mark.long
-def test_restored_cluster_has_a_backup_and_an_archive(fixture):
+def test_backup_on_few_members(release, tmp_path):
+    fixture = fixture_of(release, tmp_path)
+    for members in 1, 3:
+        check_backup(fixture, members)
+
+
+@each_release
+@pytest.mark.long
+def test_restored_cluster_has_a_backup_and_an_archive(release, tmp_path):
+    fixture = fixture_of(release, tmp_path)
     with new_cluster() as cluster:
         archive, backup = cluster.directory / "archive", cluster.directory / "backup"
         archive.mkdir()
@@ -90,21 +86,3 @@ def test_restored_cluster_has_a_backup_and_an_archive(fixture):
             restore(source, cluster)
             cluster.start_all()
             check_contents(fixture, cluster, f"the restored cluster's {source.name}")
-
-
-@each_release
-@pytest.mark.gate
-def test_directories_and_archive(fixture):
-    if released_data.has_global_groups(fixture):
-        check_both_are_rejected(fixture)
-    else:
-        check_directories_and_archive(fixture)
-
-
-@pytest.mark.long
-def test_fixture_of_this_build(tmp_path):
-    """tests/make_fixture.py runs only for a release, which is too late to find that it is broken."""
-    fixture = tmp_path / "unreleased"
-    released_data.make(fixture)
-    check_directories_and_archive(fixture)
-    check_backup(fixture, members=5)

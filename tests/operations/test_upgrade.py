@@ -1,13 +1,14 @@
 """Rolling upgrades and rollbacks.
 
-Replaces the binary of one member at a time, under load: from TRIUNE_EARLIER to TRIUNE, back, and forward again. Then it
-raises the cluster version.
+Replaces the binary of one member at a time, under load: from the earlier build to the later one, back, and forward
+again. Then it raises the cluster version. The earlier build is TRIUNE_EARLIER, or else this one. The later build is
+this one, acting as if it had one more cluster version.
 
 1. No call fails. Each member has an etcd client and a Redis client, which never retry a call. As behind a load
    balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
 2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
-3. `triune cluster-name` is rejected until the version is raised, and that needs all members. Then the load continues in
-   a topic on new data groups, and the cache is spread over them.
+3. Raising the version needs all members. Then the load continues in a topic on new data groups, and the cache is spread
+   over them.
 4. From then on, the earlier build rejects the data and the cluster.
 """
 
@@ -30,15 +31,12 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from operations import released_data
 from support import HOST, install
 from support.binary import build
 from support.cluster import MEMBERS, TIMEOUT_SECONDS, background
-from support.isolation import PRIVATE_NETWORK
 
 OLD_TOPIC, NEW_TOPIC, PARTITIONS = "records", "placed", 6
 DATA_GROUPS = 3
-MEMORY_DATABASE = 8
 TOO_OLD = "upgrade this member"
 
 
@@ -84,13 +82,11 @@ class EtcdClient(Client):
 class RedisClient(Client):
     def connect(self):
         port, options = self.cluster.ports[self.member]["redis"], {"retry": Retry(NoBackoff(), 0)}
-        self.databases = [
-            redis.Redis(HOST, port, db, socket_timeout=TIMEOUT_SECONDS, **options) for db in (0, MEMORY_DATABASE)
-        ]
+        self.redis = redis.Redis(HOST, port, socket_timeout=TIMEOUT_SECONDS, **options)
 
     def step(self, number):
-        counts = [database.incr(self.name) for database in self.databases]
-        assert counts == [number, number], f"the counters are {counts} after {number} calls"
+        count = self.redis.incr(self.name)
+        assert count == number, f"the counter is {count} after {number} calls"
 
     def records(self):
         return []
@@ -111,7 +107,7 @@ class KafkaClient(Client):
 
 
 class Upgrade:
-    def __init__(self, cluster, earlier, later, data_groups=0):
+    def __init__(self, cluster, earlier, later, data_groups):
         self.cluster, self.earlier, self.later = cluster, earlier, later
         cluster.binary = self.earlier
         cluster.start_all(data_groups)
@@ -130,9 +126,7 @@ class Upgrade:
         assert self.status()["behind"] == ["m1", "m2"], self.status()
         self.rejected("m1 understands only", "upgrade", "finish")
         for member in 1, 2:
-            self.rejected("needs cluster version", "cluster-name", "shop")
             self.restart(member, self.later)
-        self.rejected("needs cluster version", "cluster-name", "shop")
         for member in 2, 1:
             self.restart(member, self.earlier)
         self.rejected("m2 understands only", "upgrade", "finish")
@@ -142,7 +136,6 @@ class Upgrade:
 
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
-        self.command("cluster-name", "shop")
         self.cluster.add_data_groups(DATA_GROUPS)
         self.create_topic(NEW_TOPIC)
         for client in self.clients:
@@ -154,16 +147,6 @@ class Upgrade:
         self.cluster.spread_slots()
         self.check_the_earlier_build_is_rejected()
         self.check_records()
-        print("no call failed:", {client.name: client.done for client in self.clients})
-
-    def run_from(self, directory):
-        self.create_topic(NEW_TOPIC)
-        for binary in self.later, self.earlier, self.later:
-            for member in MEMBERS:
-                self.restart(member, binary)
-        print(self.command("upgrade", "finish").stdout)
-        self.check_records()
-        released_data.check_contents(directory, self.cluster, "the upgraded cluster")
         print("no call failed:", {client.name: client.done for client in self.clients})
 
     def create_topic(self, name):
@@ -296,36 +279,15 @@ def encode(text):
 
 
 @pytest.fixture(scope="module")
-def oldest_binary(tmp_path_factory):
-    """TRIUNE_EARLIER, or else a debug build that acts as if it supported only the oldest cluster version."""
-    if path := os.getenv("TRIUNE_EARLIER"):
-        return path
-    wrapper = tmp_path_factory.mktemp("oldest") / "triune"
-    install.write_script(wrapper, f'TRIUNE_TEST_OLDEST_VERSION=1 exec {shlex.quote(str(build("dev")))} "$@"')
+def later_binary(tmp_path_factory):
+    """A debug build that also supports a cluster version that only tests have."""
+    wrapper = tmp_path_factory.mktemp("later") / "triune"
+    install.write_script(wrapper, f'TRIUNE_TEST_NEXT_VERSION=1 exec {shlex.quote(str(build("dev")))} "$@"')
     return wrapper
-
-
-@pytest.fixture
-def released_binary(binary):
-    """TRIUNE_EARLIER, which should be the binary of the last release, or else this build."""
-    return os.path.abspath(os.getenv("TRIUNE_EARLIER") or binary)
 
 
 @pytest.mark.case("long", data_groups=0)
 @pytest.mark.case("long", data_groups=2)
-def test_from_older_cluster_version(cluster, oldest_binary, binary, data_groups):
-    cluster.flags += [f"--cache-memory-databases={MEMORY_DATABASE}"]
-    Upgrade(cluster, oldest_binary, binary, data_groups).run()
-
-
-@pytest.mark.long
-@pytest.mark.isolated(*PRIVATE_NETWORK)
-def test_from_last_release(released_binary, binary):
-    """The release's data must survive. Only 1 and 2 apply, because both builds may have the same cluster version."""
-    fixture = released_data.RELEASES[-1]
-    with released_data.new_cluster() as cluster:
-        if released_data.has_global_groups(fixture):
-            released_data.restore(fixture / "backup", cluster)
-        else:
-            released_data.unpack(fixture, cluster)
-        Upgrade(cluster, released_binary, binary).run_from(fixture)
+def test_rolling_upgrade(cluster, binary, later_binary, data_groups):
+    earlier_binary = os.path.abspath(os.getenv("TRIUNE_EARLIER") or binary)
+    Upgrade(cluster, earlier_binary, later_binary, data_groups).run()

@@ -68,8 +68,6 @@ pub(crate) struct AppliedState {
     pub(crate) wall_offset_ms: Option<i64>,
     /// Set from a restore or a forced recovery until the next command, which notifies the stores.
     pub(crate) rewind: Option<PendingRewind>,
-    /// Whether the cluster was created with [short revisions](crate::format::rewind). Only group 0 has revisions.
-    pub(crate) has_short_revisions: bool,
     /// Whether another cluster is taking over, so that this group rejects all clients.
     pub(crate) is_fenced: bool,
     /// The attempt of the last [`Fence`], or 0.
@@ -99,7 +97,6 @@ impl AppliedState {
             stamp_ms: self.stamp_ms,
             wall_offset_ms: self.wall_offset_ms,
             rewind: self.rewind,
-            has_short_revisions: self.has_short_revisions,
             is_fenced: self.is_fenced,
             fence_attempt: self.fence_attempt,
             chain: self.chain,
@@ -114,7 +111,7 @@ impl AppliedState {
     /// Returns `None` if the group has never been fenced.
     pub(crate) fn fence(&self) -> Option<Fence> {
         let fence = Fence { attempt: self.fence_attempt, is_lifted: !self.is_fenced };
-        (self.is_fenced || self.fence_attempt > 0).then_some(fence)
+        (self.fence_attempt > 0).then_some(fence)
     }
 
     pub(crate) fn time(&self) -> Time {
@@ -147,7 +144,7 @@ impl TryFrom<AppliedStateRow> for AppliedState {
 
     fn try_from(row: AppliedStateRow) -> Result<Self, StateError> {
         OlderFormat::check(row.format)?;
-        let known = u8::try_from(row.format).ok().map(ClusterVersion).filter(|it| *it <= ClusterVersion::NEWEST);
+        let known = u8::try_from(row.format).ok().map(ClusterVersion).filter(|it| *it <= ClusterVersion::READABLE_MAX);
         let version = known.ok_or(StateError::Newer { found: row.format, known: ClusterVersion::NEWEST.0.into() })?;
         let set = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
         Ok(Self {
@@ -166,7 +163,6 @@ impl TryFrom<AppliedStateRow> for AppliedState {
             stamp_ms: row.stamp_ms,
             wall_offset_ms: row.wall_offset_ms,
             rewind: row.rewind,
-            has_short_revisions: row.has_short_revisions,
             is_fenced: row.is_fenced,
             fence_attempt: row.fence_attempt,
             chain: row.chain,
@@ -211,8 +207,6 @@ struct AppliedStateRow {
     wall_offset_ms: Option<i64>,
     #[prost(message, optional, tag = "15")]
     rewind: Option<PendingRewind>,
-    #[prost(bool, tag = "25")]
-    has_short_revisions: bool,
 }
 
 fn corrupt() -> StateError {
@@ -250,7 +244,6 @@ mod tests {
             stamp_ms: 77,
             wall_offset_ms: Some(-8),
             rewind: Some(PendingRewind { is_promotion: true, ..PendingRewind::default() }),
-            has_short_revisions: true,
             is_fenced: true,
             fence_attempt: 2,
             chain: 5,
@@ -269,8 +262,9 @@ mod tests {
 
     #[test]
     fn a_newer_or_corrupt_applied_state_is_rejected() {
-        let newer = AppliedStateRow { format: FORMAT + 1, ..AppliedStateRow::default() }.encode_to_vec();
-        assert_eq!(read(Some(newer.into())), Err(StateError::Newer { found: FORMAT + 1, known: FORMAT }));
+        // The next version is `ClusterVersion::TEST`, which a test can load.
+        let newer = AppliedStateRow { format: FORMAT + 2, ..AppliedStateRow::default() }.encode_to_vec();
+        assert_eq!(read(Some(newer.into())), Err(StateError::Newer { found: FORMAT + 2, known: FORMAT }));
         assert_eq!(read(Some(Bytes::from_static(b"\xff"))), Err(corrupt()));
     }
 }

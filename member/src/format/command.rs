@@ -301,7 +301,7 @@ mod tests {
         let envelope = Envelope {
             needs_prepare: true,
             follows: Envelope::FOLLOWS_MAX,
-            version: ClusterVersion::CLUSTER_NAME,
+            version: ClusterVersion::OLDEST,
             group: GroupId(3),
             id: CommandId { session: 5, seq: 7 },
             acked_below: 6,
@@ -312,7 +312,7 @@ mod tests {
         let mut buf = BytesMut::new();
         envelope.put(&mut buf);
         assert_eq!(buf.len(), ENVELOPE_BYTES);
-        let released = "1e00ffff030000000500000000000000070000000000000006000000000000000b000000000000000d00000000\
+        let released = "2000ffff030000000500000000000000070000000000000006000000000000000b000000000000000d00000000\
             000000efffffffffffffff";
         assert_eq!(format!("{buf:x}"), released);
         buf.extend_from_slice(b"head");

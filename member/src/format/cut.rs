@@ -73,7 +73,7 @@ pub struct CutPoint {
 /// So a late or repeated request cannot lift the fence of a later attempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
 pub struct Fence {
-    /// Attempts are numbered from 1. Release 0.3 logged its only fence as 0.
+    /// Attempts are numbered from 1.
     #[prost(uint64, tag = "1")]
     pub attempt: u64,
     /// Whether the attempt was aborted.

@@ -22,10 +22,6 @@ use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY, SESSION_TABLE};
 use crate::error::StateError;
 use crate::format::rewind::PendingRewind;
-use crate::version::ClusterVersion;
-
-/// The cluster version to which [`detach`] raises older rows.
-pub(crate) const DETACHED_VERSION_MIN: ClusterVersion = ClusterVersion::REWIND_GAPS;
 
 /// How a new cluster continues from restored rows. All initial members must use the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,11 +51,8 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
     // A snapshot that etcd wrote has no applied state, and counts as a new cluster.
-    let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, has_short_revisions, .. } =
-        AppliedState::read(view)?
-            .unwrap_or_else(|| AppliedState { has_short_revisions: true, ..AppliedState::default() });
-    // The first leader raises the version too, but the rewind can come before that.
-    let version = version.max(DETACHED_VERSION_MIN);
+    let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, .. } =
+        AppliedState::read(view)?.unwrap_or_default();
     // With Multi-Paxos, a group can have a leader and still no entry. It needs an applied state too, or its numbers
     // would not jump.
     let index = index.unwrap_or(position.index.0.max(1));
@@ -83,15 +76,7 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
         is_promotion: rewind.is_promotion,
         is_forced: earlier.is_some_and(|earlier| earlier.is_forced),
     });
-    let applied = AppliedState {
-        version,
-        position,
-        stamp_ms,
-        wall_offset_ms,
-        rewind,
-        has_short_revisions,
-        ..AppliedState::default()
-    };
+    let applied = AppliedState { version, position, stamp_ms, wall_offset_ms, rewind, ..AppliedState::default() };
     batch.ops.push(applied.row());
     Ok(batch)
 }
@@ -101,24 +86,6 @@ pub(crate) fn raise_time(rows: &dyn OrderedStore, log_ms: u64) -> Result<(), Sta
     let mut applied = AppliedState::read(&*rows.view()?)?.ok_or_else(missing_applied_state)?;
     applied.stamp_ms = applied.stamp_ms.max(log_ms);
     Ok(rows.commit(StoreBatch { ops: vec![applied.row()] })?)
-}
-
-/// Whether the cluster of these rows of group 0 has [short revisions](crate::store::Jump::ahead_of_revision). An export
-/// without the applied state must record that, or its restore could give lower revisions than that of a backup.
-///
-/// # Errors
-/// If the rows cannot be read.
-pub fn has_short_revisions(view: &dyn StoreView) -> Result<bool, StateError> {
-    Ok(AppliedState::read(view)?.is_none_or(|applied| applied.has_short_revisions))
-}
-
-/// Marks imported rows without an applied state as those of a cluster with long revisions. Call it before [`detach`].
-///
-/// # Errors
-/// If the store fails.
-pub fn keep_long_revisions(store: &dyn OrderedStore) -> Result<(), StateError> {
-    let applied = AppliedState { has_short_revisions: false, ..AppliedState::default() };
-    Ok(store.commit(StoreBatch { ops: vec![applied.row()] })?)
 }
 
 fn missing_applied_state() -> StateError {

@@ -16,11 +16,8 @@
 //!
 //! Both depend on the clocks, and on a group that issues fewer than ten million numbers of one kind in a second.
 //!
-//! *Short revisions* have a floor that rises a hundredth as fast, which allows 100,000 a second on average. They stay
+//! Revisions have a floor that rises a hundredth as fast, which allows 100,000 a second on average. They stay
 //! below 10^14 until 2054. Scripts store revisions as fencing tokens, and Lua prints only 14 digits of a number.
-//!
-//! Rule 1 needs the same floor for all backups of a cluster, and an earlier release may have restored one to the
-//! high floor. So a cluster has short revisions from its creation or never, and a restored cluster inherits that.
 
 use crate::format::time::Time;
 
@@ -42,7 +39,6 @@ pub struct Rewound {
 pub struct Jump {
     floor: i64,
     distance_min: i64,
-    has_short_revisions: bool,
 }
 
 /// A rewind that waits for its first command. It is part of the group's applied state.
@@ -65,16 +61,7 @@ impl Jump {
         // Log time lags if the wall-clock time was once stepped forward, and then differs between backups.
         let since_epoch_ms = now.log_ms.max(now.wall_time_ms()).saturating_sub(EPOCH_MS);
         let numbers_in = |ms: u64| ms.saturating_add(guess_ms).saturating_mul(PER_MS).min(NUMBER_MAX).cast_signed();
-        Self {
-            floor: numbers_in(since_epoch_ms),
-            distance_min: numbers_in(passed_ms.max(1)),
-            has_short_revisions: false,
-        }
-    }
-
-    /// Returns this jump for a cluster with short revisions.
-    pub(crate) const fn with_short_revisions(self) -> Self {
-        Self { has_short_revisions: true, ..self }
+        Self { floor: numbers_in(since_epoch_ms), distance_min: numbers_in(passed_ms.max(1)) }
     }
 
     /// Returns the jump at the time `now` for a group whose last entry is unknown.
@@ -88,14 +75,14 @@ impl Jump {
         target.min(NUMBER_MAX.cast_signed()).max(number)
     }
 
-    /// Like [`Self::ahead_of`], for a number that rises by less than 100,000 a second on average. In a cluster that was
-    /// created after release 0.3.0, the result has at most 14 digits until 2054.
+    /// Like [`Self::ahead_of`], for a number that rises by less than 100,000 a second on average. The result has at most
+    /// 14 digits until 2054, unless `revision` has more.
     pub fn ahead_of_revision(self, revision: i64) -> i64 {
-        // A long revision can come with an etcd snapshot of an older cluster. Only the high floor keeps rule 1 for it.
-        if !self.has_short_revisions || revision >= SHORT_REVISION_END {
+        // A long revision can come with an etcd snapshot. Only the high floor keeps rule 1 for it.
+        if revision >= SHORT_REVISION_END {
             return self.ahead_of(revision);
         }
-        let short = Self { floor: self.floor / SHORT_DIVISOR, distance_min: self.distance_min / SHORT_DIVISOR, ..self };
+        let short = Self { floor: self.floor / SHORT_DIVISOR, distance_min: self.distance_min / SHORT_DIVISOR };
         short.ahead_of(revision)
     }
 }
@@ -145,7 +132,7 @@ mod tests {
 
     #[test]
     fn short_revisions_have_14_digits_and_pass_those_of_an_earlier_rewind() {
-        let jump = |last, now| Jump::new(Some(at(last)), at(now)).with_short_revisions();
+        let jump = |last, now| Jump::new(Some(at(last)), at(now));
         let first = jump(NOON - DAY, NOON).ahead_of_revision(100);
         assert_eq!(jump(NOON - 1, NOON + 1_000).ahead_of_revision(200), first + 100_000);
         assert_eq!(jump(NOON, NOON + 1_000).ahead_of_revision(first), first + 100_000);
@@ -155,9 +142,9 @@ mod tests {
 
     #[test]
     fn a_long_revision_stays_on_the_high_floor() {
-        let long = Jump::new(None, at(NOON)).ahead_of_revision(1);
+        let long = Jump::new(None, at(NOON)).ahead_of(1);
         assert!(long > SHORT_REVISION_END);
-        let later = Jump::new(None, at(NOON + DAY)).with_short_revisions();
+        let later = Jump::new(None, at(NOON + DAY));
         assert_eq!(later.ahead_of_revision(long), later.ahead_of(1));
     }
 

@@ -3,9 +3,9 @@
 //! The identity is a small file with the member's name, its disk ID and its cluster. `Host::open` calls [`lock`] and
 //! [`identity`]. [`open`] follows when the member belongs to a cluster.
 //!
-//! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
+//! 1. Nothing is written before the lock is held; the lock is held while any part of the directory is open.
 //! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
-//! 3. A directory with an older format is rejected by its identity, before anything is written.
+//! 3. A directory of an earlier build is rejected before it is locked, so none of its files changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,10 +25,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::settings::Settings;
-use crate::error::{GlobalGroups, OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
+use crate::error::{OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
 use crate::ids::FIRST_GROUP;
 use crate::random::random_id;
-use crate::recovery::restore;
+use crate::recovery::{check_format, restore};
 use crate::state_files::{OnLostState, StateFiles, has_unknown_rows, read_state};
 use crate::store::list::StoreList;
 use crate::system::MemberRecord;
@@ -59,6 +59,9 @@ pub enum DataDirError {
     /// Stop the other process, and retry.
     #[error("data directory {0} is in use by another process; stop it, or choose another --data-dir")]
     InUse(PathBuf),
+    /// Use the build that wrote the directory, or another directory.
+    #[error("data directory {0}")]
+    OlderFormat(PathBuf, #[source] OlderFormat),
     /// Check the path and its permissions.
     #[error("cannot open data directory {0}; check --data-dir")]
     Open(PathBuf, #[source] LockError),
@@ -82,8 +85,17 @@ fn open_disk(settings: &Settings) -> Result<Arc<dyn Disk>, DataDirError> {
 /// Locks a data directory, waiting up to 15 s for another process to release it. `stop` cancels the wait.
 ///
 /// # Errors
-/// If the directory stays in use or cannot be created, and [`End::Stopped`].
+/// If the directory is from an earlier build, stays in use or cannot be created, and [`End::Stopped`].
 pub async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, End> {
+    check_format(dir).map_err(|error| End::rejected(DataDirError::OlderFormat(dir.to_owned(), error)))?;
+    lock_any_format(dir, stop).await
+}
+
+/// Like [`lock`], but also for a directory of an earlier build. Use it only to delete the contents.
+///
+/// # Errors
+/// If the directory stays in use or cannot be created, and [`End::Stopped`].
+pub async fn lock_any_format(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, End> {
     let deadline = Instant::now() + LOCK_WAIT;
     let mut logged = false;
     while !*stop.borrow() {
@@ -125,11 +137,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
 
     let mut identity = match Identity::load(disk) {
-        Ok(Some(identity)) => {
-            OlderFormat::check(identity.format).map_err(|error| reject_directory(settings, error))?;
-            GlobalGroups::check(identity.groups).map_err(|error| reject_directory(settings, error))?;
-            identity
-        }
+        Ok(Some(identity)) => identity,
         Ok(None) => {
             create_identity(disk, settings, backup.is_some()).map_err(|error| reject_directory(settings, error))?
         }
@@ -267,7 +275,6 @@ fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> a
     let identity = Identity {
         initial_cluster: list_hash(&settings.initial_cluster),
         protocols: settings.consensus.protocols.to_string(),
-        groups: 1,
         replaces,
         format: ClusterVersion::OLDEST.0.into(),
         ..Identity::blank(&settings.name, random_id()?)
@@ -380,7 +387,7 @@ const DISK_SEGMENTS_MIN: u64 = 64;
 
 /// Whether the directory had a log, and has none now. With a newly created log, the member could vote twice in one term.
 fn has_lost_its_log(disk: &dyn Disk, identity: &Identity) -> Result<bool, DiskError> {
-    // A directory of release 0.3 lacks `has_log`.
+    // A full disk can have prevented saving `has_log`.
     let has_state = match disk.list(&layout::group_dir(FIRST_GROUP.0)) {
         Ok(names) => !names.is_empty(),
         Err(DiskError::NotFound { .. }) => false,
@@ -479,6 +486,9 @@ const LOCK_RETRY: Duration = Duration::from_millis(50);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::with_causes;
+    use crate::recovery::forced::{self, Recover};
+    use crate::system::initial_placement::RestoreScope;
 
     /// A temporary directory.
     struct Dir(PathBuf);
@@ -553,17 +563,6 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_several_global_groups_is_rejected() {
-        let dir = Dir::new("global-groups");
-        let config = dir.config("m0", LIST);
-        let disk = open_disk(&config).unwrap();
-        let Ok(new) = identity(&*disk, &config) else { panic!("a blank directory gets an identity") };
-        Identity { groups: 3, ..new }.save(&*disk).unwrap();
-        let message = rejection(identity(&*disk, &config).unwrap_err());
-        assert!(message.contains("--groups 3") && message.contains("take a backup"), "{message}");
-    }
-
-    #[test]
     fn a_plain_store_may_be_missing_only_if_it_has_no_rows() {
         use triune_storage::{StoreBatch, Table};
 
@@ -628,17 +627,29 @@ mod tests {
             let disk = open_disk(&config).unwrap();
             let Ok(current) = identity(&*disk, &config) else { panic!("blank") };
             assert!(open(&disk, &current, &config).is_ok());
+            let format = u32::from(ClusterVersion::OLDEST.0) - 1;
             if is_restored {
                 disk.remove(layout::IDENTITY).unwrap();
-                std::fs::write(dir.0.join("restored"), "a backup\n").unwrap();
+                std::fs::write(dir.0.join("restored"), format!("format {format}\na backup\n")).unwrap();
             } else {
-                Identity { format: 0, formed: true, ..current }.save(&*disk).unwrap();
+                Identity { format, formed: true, ..current }.save(&*disk).unwrap();
             }
             drop(disk);
+            // Taking the lock would create this file again.
+            std::fs::remove_file(dir.0.join(layout::LOCK)).unwrap();
 
             let before = contents(&dir.0);
-            let message = rejection(crate::host::Host::open(config).await.unwrap_err());
-            assert!(message.contains("earlier build") && message.contains("empty data directory"), "{message}");
+            let stores = StoreList::default();
+            let restored = restore::restore(&dir.0, &stores, RestoreScope::AllGroups, |_| Ok(String::new()));
+            let recover =
+                Recover { data_dir: dir.0.clone(), name: None, dry_run: false, allow_empty: false, is_exact: false };
+            for message in [
+                rejection(crate::host::Host::open(config).await.unwrap_err()),
+                with_causes(&restored.unwrap_err()),
+                with_causes(&forced::recover(&recover, &stores).unwrap_err()),
+            ] {
+                assert!(message.contains("earlier build") && message.contains("empty data directory"), "{message}");
+            }
             assert!(contents(&dir.0) == before, "the directory was changed");
         }
     }

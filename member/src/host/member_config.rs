@@ -111,9 +111,9 @@ pub(super) fn member_config(
 
 /// The newest cluster version that this member announces and accepts.
 fn version_max() -> ClusterVersion {
-    // The upgrade test needs a binary that lacks the newest version, even if no earlier release exists.
-    if cfg!(debug_assertions) && std::env::var_os("TRIUNE_TEST_OLDEST_VERSION").is_some() {
-        return ClusterVersion::OLDEST;
+    // The upgrade test needs a binary with a higher version than the cluster's.
+    if cfg!(debug_assertions) && std::env::var_os("TRIUNE_TEST_NEXT_VERSION").is_some() {
+        return ClusterVersion::TEST;
     }
     ClusterVersion::NEWEST
 }

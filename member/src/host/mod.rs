@@ -42,7 +42,7 @@ mod timer;
 mod used_space;
 
 pub use self::allocator::CountingAllocator;
-pub use self::data_dir::{DataDirError, lock, retire};
+pub use self::data_dir::{DataDirError, lock, lock_any_format, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
 pub use self::memory::{ALLOCATED, AllocationCounter, available_memory};

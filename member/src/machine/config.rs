@@ -35,7 +35,7 @@ pub struct MemberConfig {
     pub addrs: ClientAddrs,
     /// The version of this binary, for the member table.
     pub version: String,
-    /// [`ClusterVersion::NEWEST`], or a lower one in a test that acts as an older binary.
+    /// [`ClusterVersion::NEWEST`], or [`ClusterVersion::TEST`] in a test that acts as a newer binary.
     pub version_max: ClusterVersion,
     /// The current Unix time in ms.
     pub wall_ms: u64,

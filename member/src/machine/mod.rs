@@ -443,7 +443,7 @@ fn frontend_config(config: &MemberConfig) -> FrontendConfig {
         node: config.node,
         boot: config.boot,
         version_max: config.version_max,
-        form: FormCluster { members, groups: 1, protocols: config.protocols.to_string() },
+        form: FormCluster { members, protocols: config.protocols.to_string() },
         announce: MemberUpdate {
             disk: config.node.0,
             version: config.version.clone(),

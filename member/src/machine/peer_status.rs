@@ -54,9 +54,9 @@ pub(crate) struct Availability {
     /// Whether one of its groups has lost its state, and waits for a snapshot.
     #[prost(bool, tag = "5")]
     pub(crate) is_repairing: bool,
-    /// How far the member's election priority is below the highest, which is the default. Release 0.3.0 omits it.
-    #[prost(uint32, optional, tag = "6")]
-    pub(crate) priority_penalty: Option<u32>,
+    /// How far the member's election priority is below the highest, which is the default.
+    #[prost(uint32, tag = "6")]
+    pub(crate) priority_penalty: u32,
     /// Whether it falls behind in any group for lack of memory. Other groups may still need it.
     #[prost(bool, tag = "7")]
     pub(crate) ignores_groups: bool,

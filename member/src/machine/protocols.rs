@@ -144,11 +144,13 @@ mod tests {
         for text in ["raft", "paxos", "zab,0=raft", "raft,2000=paxos,2255=zab"] {
             assert_eq!(text.parse::<Protocols>().unwrap().to_string(), text);
         }
-        let some: Protocols = "raft,7=zab,1=paxos".parse().unwrap();
-        assert_eq!([0, 1, 7].map(|group| some.of(GroupId(group)).name()), ["raft", "paxos", "zab"]);
-        assert!("raft,2256=zab".parse::<Protocols>().is_err(), "no group can have this number");
+        let some: Protocols = "raft,2007=zab,2001=paxos".parse().unwrap();
+        assert_eq!([0, 2001, 2007].map(|group| some.of(GroupId(group)).name()), ["raft", "paxos", "zab"]);
+        for text in ["raft,1999=zab", "raft,2256=zab"] {
+            assert!(text.parse::<Protocols>().is_err(), "no group can have the number in {text}");
+        }
         assert_eq!("raft,0=raft".parse(), Ok(Protocols::default()), "what does not differ is not named");
-        for text in ["", "paxos2", "raft,", "raft,1", "raft,x=raft", "raft,1=raft,1=raft", "1=raft", "raft,-1=raft"] {
+        for text in ["", "paxos2", "raft,", "raft,1", "raft,x=raft", "raft,0=raft,0=raft", "0=raft", "raft,-1=raft"] {
             assert!(text.parse::<Protocols>().is_err(), "{text}");
         }
     }

@@ -64,11 +64,6 @@ impl Placement {
         self.rows.len() as u32
     }
 
-    /// Returns the number of data groups from [`FIRST_DATA_GROUP`] on.
-    pub fn added_groups(&self) -> u32 {
-        self.rows.last_key_value().map_or(0, |(last, _)| (last.0 + 1).saturating_sub(FIRST_DATA_GROUP.0))
-    }
-
     /// Whether any group may still need this disk.
     pub(crate) fn names(&self, disk: NodeId) -> bool {
         self.rows.values().any(|row| row.names(disk))

@@ -33,7 +33,7 @@ use super::archive::WallTime;
 use super::restore;
 use super::standby::{Directory, Founding, Position, StandbyError};
 use crate::api::FIRST_GROUP;
-use crate::error::{GlobalGroups, OlderFormat, StateError, StoresMismatch};
+use crate::error::{OlderFormat, StateError, StoresMismatch};
 use crate::format::applied_state::applied_descriptor;
 use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::protocols::Protocols;
@@ -66,6 +66,9 @@ pub enum RecoveryError {
     /// Check the path.
     #[error("there is no data directory {0}: check --data-dir")]
     NoDirectory(PathBuf),
+    /// Use the build that wrote the directory.
+    #[error("data directory {0}")]
+    OlderFormat(PathBuf, #[source] OlderFormat),
     /// Stop the member, and retry.
     #[error("cannot lock data directory {0}; stop the member first")]
     Lock(PathBuf, #[source] LockError),
@@ -119,10 +122,6 @@ pub enum ContentsError {
     #[error("the state cannot be opened; restore a copy of the directory, or recover another member")]
     StateUnreadable(#[source] StateError),
     #[error(transparent)]
-    OlderFormat(#[from] OlderFormat),
-    #[error(transparent)]
-    GlobalGroups(#[from] GlobalGroups),
-    #[error(transparent)]
     Stores(#[from] StoresMismatch),
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -146,6 +145,7 @@ pub fn recover(options: &Recover, stores: &StoreList) -> Result<Report, Recovery
     if !data_dir.is_dir() {
         return Err(RecoveryError::NoDirectory(data_dir.clone()));
     }
+    super::check_format(data_dir).map_err(|error| RecoveryError::OlderFormat(data_dir.clone(), error))?;
     let disk = FileDisk::open(data_dir).map_err(|error| RecoveryError::Lock(data_dir.clone(), error))?;
     let mut disk: Arc<dyn Disk> = Arc::new(disk);
     if *dry_run {
@@ -167,8 +167,6 @@ fn force(
     let Some(identity) = Identity::load(&**disk)? else {
         return Err(ContentsError::NoMember);
     };
-    OlderFormat::check(identity.format)?;
-    GlobalGroups::check(identity.groups)?;
     if let Some(name) = &options.name
         && *name != identity.name
     {
@@ -536,16 +534,6 @@ mod tests {
         let from = Recovered::from_log(&after);
         let replica = P::recover(Config::new(FIRST_GROUP, NodeId(0x77), 4), Nanos::ZERO, from).unwrap();
         assert_eq!(replica.view().config, Configuration::of([NodeId(0x77)]));
-    }
-
-    #[test]
-    fn a_directory_with_several_global_groups_is_rejected_unchanged() {
-        let disk = survivor();
-        let old = Identity { groups: 3, ..Identity::load(&disk).unwrap().unwrap() };
-        old.save(&disk).unwrap();
-        let message = force(&dyn_disk(&disk), None, IDS, false).unwrap_err().to_string();
-        assert!(message.contains("--groups 3") && message.contains("take a backup"), "{message}");
-        assert_eq!(Identity::load(&disk).unwrap(), Some(old));
     }
 
     #[test]

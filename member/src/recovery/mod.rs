@@ -5,6 +5,7 @@
 //! | [`archive`] | the format of the log archive in a bucket, and its replay |
 //! | `archiver` | the tasks that write the archive while a member runs |
 //! | [`backup`] | takes a backup of all stores from a running member, and reads it |
+//! | `directory` | recognizes the data directory of an earlier build |
 //! | [`restore`] | fills an empty data directory from a backup or an archive |
 //! | [`standby`] | follows an archive until it is promoted |
 //! | [`forced`] | turns a surviving member into a new cluster |
@@ -15,10 +16,12 @@
 pub mod archive;
 pub(crate) mod archiver;
 pub mod backup;
+mod directory;
 pub mod forced;
 pub mod restore;
 pub mod standby;
 mod start_error;
 
 pub use self::archiver::{ArchiveSettings, ArchiveStatus};
+pub use self::directory::check_format;
 pub(crate) use self::start_error::StartError;

@@ -24,10 +24,10 @@ use triune_consensus::Configuration;
 use triune_storage::{Disk, DiskError, FileDisk, Identity, LockError, OpenMode, OrderedStore, StoreError, layout};
 use triune_transport::{ClusterId, GroupId, NodeId};
 
-use super::StartError;
 use super::archive::Manifest;
+use super::{StartError, check_format};
 use crate::api::FIRST_GROUP;
-use crate::error::{BoxError, GlobalGroups, OlderFormat, StateError, with_causes};
+use crate::error::{BoxError, OlderFormat, StateError, with_causes};
 use crate::format::restore::{self, Rewind};
 use crate::state_files::StateFiles;
 use crate::store::list::{StoreList, StoredState};
@@ -110,9 +110,7 @@ impl Origin {
         let exact = if rewind.is_exact { " exact" } else { "" };
         let promoted = if rewind.is_promotion { PROMOTED_LABEL } else { "" };
         let data = if data_groups.is_empty() { String::new() } else { format!("{DATA_LABEL}{}", data_groups.len()) };
-        // Release 0.3.0 detaches the same rows differently, and its line has no version.
-        let version = restore::DETACHED_VERSION_MIN;
-        format!("{name} version {version} revision {revision}{exact}{promoted}{data}")
+        format!("{name} revision {revision}{exact}{promoted}{data}")
     }
 
     /// Removes what ties a group's imported rows to their old cluster, and records how the new one continues from them.
@@ -165,6 +163,9 @@ pub enum RestoreError {
          it, move its contents away, or choose another --data-dir"
     )]
     Standby,
+    /// Nothing was changed. Choose another directory.
+    #[error(transparent)]
+    OlderFormat(#[from] OlderFormat),
     /// The disk failed or is full. Retry when it works.
     #[error(transparent)]
     Disk(#[from] DiskError),
@@ -189,6 +190,7 @@ pub fn restore(
     scope: RestoreScope,
     fill: impl FnOnce(&mut StateFiles) -> Result<String, BoxError>,
 ) -> Result<(), RestoreError> {
+    check_format(dir)?;
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
     if has_data(&*disk)? {
         return Err(RestoreError::NotEmpty);
@@ -260,15 +262,7 @@ fn remove_if_present(disk: &dyn Disk, path: &str) -> Result<(), DiskError> {
 /// Names the backup, if the directory was restored and has not run yet.
 pub(crate) fn pending(disk: &dyn Disk) -> Result<Option<String>, StartError> {
     let Some(text) = read_marker(disk)? else { return Ok(None) };
-    let mut lines = text.split_inclusive('\n');
-    let first = lines.next().ok_or(StartError::RestoreUnfinished)?;
-    let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
-    // A file without a format line counts as format 0, which is too old.
-    OlderFormat::check(format.unwrap_or(0))?;
-    let description = lines.next().unwrap_or_default();
-    // Release 0.3 ends the description with the number of global groups, and imports them without a placement.
-    let groups = description.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse().ok());
-    GlobalGroups::check(groups.unwrap_or(1))?;
+    let description = text.split_inclusive('\n').nth(1).ok_or(StartError::RestoreUnfinished)?;
     Ok(Some(description.to_owned()))
 }
 
@@ -333,10 +327,9 @@ fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
 
 pub(super) const STANDBY_FILE: &str = "standby";
 pub(super) const SPOOL: &str = "spool";
-const MARKER: &str = "restored";
-const FORMAT_LABEL: &str = "format ";
+pub(super) const MARKER: &str = "restored";
+pub(super) const FORMAT_LABEL: &str = "format ";
 const PROMOTED_LABEL: &str = " promoted";
 const DATA_LABEL: &str = " data ";
-const GROUPS_LABEL: &str = " groups ";
 /// What [`layout::retire`] calls the directories it makes.
 pub(crate) const RETIRED: &str = "retired-";

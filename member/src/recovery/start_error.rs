@@ -2,17 +2,13 @@
 
 use triune_storage::DiskError;
 
-use crate::error::{Fatal, GlobalGroups, OlderFormat};
+use crate::error::Fatal;
 
 /// A failed check at startup. Except after `Disk`, the operator must act before the member can start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
     Disk(#[from] DiskError),
-    #[error(transparent)]
-    OlderFormat(#[from] OlderFormat),
-    #[error(transparent)]
-    GlobalGroups(#[from] GlobalGroups),
     #[error(
         "this data directory is a standby's, or its restore did not finish. Start a standby with --standby, or run \
          `triune recover --force-new-cluster` if its bucket is lost. Otherwise run `triune restore` again"

@@ -35,12 +35,12 @@ pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub use self::optional::{
     Admission, BackupGuard, Diagnostics, Groups, LeaderReply, LeaderState, LocalWork, MultiGroup, Permissions,
-    Persistence, Preconditions, Resources, RestoredGroup, Resumable, Revisioned,
+    Persistence, Preconditions, Resources, Resumable, Revisioned,
 };
 pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};
 use self::status::Status;
 use crate::error::{AuthError, RequestError};
-pub use crate::error::{GlobalGroups, OlderFormat, StateError, StoresMismatch};
+pub use crate::error::{OlderFormat, StateError, StoresMismatch};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::format::rewind::{Jump, Rewound};
 use crate::ids::CommandId;
@@ -117,7 +117,6 @@ pub struct Capabilities<E: Engine> {
     coordinate: fn(&mut dyn AllGroups),
     on_gossip: fn(&mut E, GroupId, Bytes),
     backup_guard: fn() -> Option<BackupGuard<E>>,
-    convert_global_groups: fn(&[RestoredGroup]) -> Result<(), StateError>,
 
     begin: fn(&mut E, &mut Context<E>, Epoch),
     end: fn(&mut E, &mut Context<E>),
@@ -175,7 +174,6 @@ impl<E: Engine> Capabilities<E> {
         coordinate: |_| {},
         on_gossip: |_, _, _| {},
         backup_guard: || None,
-        convert_global_groups: |_| Ok(()),
 
         begin: |_, _, _| {},
         end: |_, _| {},
@@ -299,7 +297,6 @@ impl<E: Engine> Capabilities<E> {
             coordinate: |groups| E::coordinate(&mut GroupsOf::new(groups)),
             on_gossip: E::on_gossip,
             backup_guard: E::backup_guard,
-            convert_global_groups: E::convert_global_groups,
             ..self
         }
     }

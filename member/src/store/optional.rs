@@ -13,7 +13,6 @@ use triune_transport::{GroupId, Nanos};
 use super::engine::{Branch, Context, Effect, Engine, Failure, FlushOutcome, Notice, Operation, Origin, Outcome};
 use super::status::Status;
 use crate::error::{AuthError, RequestError, StateError};
-use crate::format::time::Time;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::random::Rng;
@@ -189,13 +188,6 @@ pub trait MultiGroup: Engine {
     fn backup_guard() -> Option<BackupGuard<Self>> {
         None
     }
-    /// Converts the rows of a backup with several [global groups](super::GlobalGroups), which become data groups.
-    ///
-    /// `groups` is in order. It has all global groups, and those of the other data groups that this member restores. The
-    /// result for a group must be equal on all members, so it must not depend on another of those data groups.
-    fn convert_global_groups(groups: &[RestoredGroup]) -> Result<(), StateError> {
-        Ok(())
-    }
 }
 
 /// Keeps a store's groups from contradicting each other in a [backup](crate::recovery::backup), which views them at
@@ -220,23 +212,12 @@ pub enum BackupGuard<E: Engine> {
     },
 }
 
-/// One group of a backup, for [`MultiGroup::convert_global_groups`].
-#[derive(Debug)]
-pub struct RestoredGroup {
-    /// The group's number.
-    pub id: GroupId,
-    /// The imported rows of all its stores.
-    pub rows: Arc<dyn OrderedStore>,
-    /// The time of its last entry.
-    pub time: Time,
-}
-
 /// One store's replicas in all groups of a member. [`MultiGroup::coordinate`] gets this at the end of a turn.
 pub trait Groups<E: Engine> {
     /// The member's monotonic clock.
     fn now(&self) -> Nanos;
-    /// How many data groups were [added](crate::placement::Placement::added_groups) to the cluster.
-    fn added_groups(&self) -> u32;
+    /// How many data groups the cluster has.
+    fn data_group_count(&self) -> u32;
     /// Lists the data groups that have a replica here. It may be far behind.
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId>;
     /// Returns the store in a group, or `None` if the member has no such group, or the group does not have the store.

@@ -45,14 +45,11 @@ pub(crate) struct Announcement {
     /// The sender's `--protocol`.
     #[prost(string, tag = "7")]
     pub(crate) protocols: String,
-    /// The number of the sender's [global groups](crate::store::GlobalGroups). Only release 0.3 sends more than 1.
-    #[prost(uint32, tag = "8")]
-    pub(crate) groups: u32,
     /// The IDs of the sender's stores. Empty if unknown.
-    #[prost(uint32, repeated, tag = "9")]
+    #[prost(uint32, repeated, tag = "8")]
     pub(crate) stores: Vec<u32>,
     /// From a formed member: the peer addresses of the members that were added and have not started.
-    #[prost(string, repeated, tag = "10")]
+    #[prost(string, repeated, tag = "9")]
     pub(crate) awaited: Vec<String>,
 }
 
@@ -73,12 +70,6 @@ pub(crate) enum BootstrapError {
          and restore the same backup on all of them or on none, with the same release"
     )]
     ListsDiffer { peer: String },
-    /// The peer runs an earlier release.
-    #[error(
-        "member {peer} has several global groups (--groups {groups}), which this release cannot run; take a backup of \
-         its cluster, and restore that with this release"
-    )]
-    GlobalGroups { peer: String, groups: u32 },
     /// Some member lost its disk while the cluster was formed.
     #[error("member {peer} recorded different disk IDs; empty all data directories and start again")]
     DisksDiffer { peer: String },
@@ -162,9 +153,6 @@ impl BootstrapState {
         if remote.protocols != self.identity.protocols {
             let mine = self.identity.protocols.clone();
             return Err(BootstrapError::ProtocolsDiffer { peer: remote.name, theirs: remote.protocols, mine });
-        }
-        if remote.groups > 1 {
-            return Err(BootstrapError::GlobalGroups { peer: remote.name, groups: remote.groups });
         }
         if remote.formed {
             return self.receive_formed(&remote);
@@ -259,7 +247,6 @@ pub(crate) fn announcement(identity: &Identity) -> Announcement {
         formed: identity.formed,
         cluster: identity.cluster,
         protocols: identity.protocols.clone(),
-        groups: identity.groups,
         stores: identity.stores.clone(),
         awaited: Vec::new(),
     }
@@ -529,13 +516,6 @@ mod tests {
         let formed = Identity { listed: listed.collect(), formed: true, cluster: 5, ..zab(blank("m1", 12)) };
         assert_eq!(mine.receive(announcement(&formed)), differs);
         assert_eq!(mine.receive(state(blank("m2", 13)).announcement()), Ok(()));
-    }
-
-    #[test]
-    fn a_member_with_several_global_groups_is_rejected() {
-        let old = state(Identity { groups: 2, ..blank("m1", 12) });
-        let rejection = BootstrapError::GlobalGroups { peer: "m1".to_owned(), groups: 2 };
-        assert_eq!(state(blank("m0", 11)).receive(old.announcement()), Err(rejection));
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl Share {
             return true;
         }
         // The replicas of all data groups are assigned to the initial members round-robin.
-        let first = (group.0 % FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
+        let first = (group.0 - FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
         (first..first + DATA_VOTERS).any(|turn| turn % self.initial_members == self.position)
     }
 }

@@ -245,7 +245,7 @@ impl SystemStore {
             Op::FormCluster(op) => {
                 let formed = self.tables.form(op.members);
                 if formed {
-                    self.tables.form_groups(op.groups, op.protocols);
+                    self.tables.set_protocols(op.protocols);
                 }
                 self.record_result(cx, CHAIN_FORM, formed.into());
                 MembershipReply::Done

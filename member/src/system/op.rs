@@ -10,7 +10,6 @@ use crate::format::command::{Body, CommandError, Payload};
 use crate::placement::op::Change;
 pub use crate::placement::op::PlacementOp;
 use crate::store::{Operation, Weight};
-use crate::version::ClusterVersion;
 
 /// A change of the system tables.
 #[derive(Clone, Debug, PartialEq)]
@@ -84,14 +83,6 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         Weight::Essential
     }
-
-    fn since(&self) -> ClusterVersion {
-        match self {
-            Self::SetName(_) => ClusterVersion::CLUSTER_NAME,
-            Self::SetRecipients(_) => ClusterVersion::ARCHIVE_RECIPIENTS,
-            _ => ClusterVersion::OLDEST,
-        }
-    }
 }
 
 impl From<Change> for Op {
@@ -114,11 +105,8 @@ struct SetProperty {
 pub struct FormCluster {
     #[prost(message, repeated, tag = "1")]
     pub(crate) members: Vec<MemberRecord>,
-    /// The number of [global groups](crate::store::GlobalGroups). Only release 0.3 logged more than 1.
-    #[prost(uint32, tag = "2")]
-    pub(crate) groups: u32,
     /// The value of `--protocol`.
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "2")]
     pub(crate) protocols: String,
 }
 

@@ -73,7 +73,7 @@ impl System {
 
     /// Creates the rows of new data groups.
     fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, RequestError> {
-        let first = FIRST_DATA_GROUP.0 + self.placement.added_groups();
+        let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
         // Groups that exist already are skipped. The others must continue the numbers without a gap.
         for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {

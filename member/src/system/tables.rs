@@ -29,23 +29,12 @@ pub(crate) fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, St
     Ok(System::read(view)?.members.into_values().collect())
 }
 
-/// The settings of the groups, fixed at bootstrap.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-struct GroupsRow {
-    /// The number of [global groups](crate::store::GlobalGroups), including group 0.
-    #[prost(uint32, tag = "1")]
-    count: u32,
-    /// The value of `--protocol`.
-    #[prost(string, tag = "2")]
-    protocol: String,
-}
-
 /// The system tables in memory, and which of their rows the next flush must carry.
 ///
 /// | row | value |
 /// |---|---|
 /// | `member/` ordinal u32 be | [`MemberRecord`] |
-/// | `groups` | `GroupsRow`; absent until the cluster has formed |
+/// | `protocols` | the value of `--protocol` in UTF-8; absent until the cluster has formed |
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `parent` | the ID of the cluster that this one was restored from, u64 be; absent if there is none |
@@ -68,8 +57,6 @@ pub struct System {
     pub(crate) gone: BTreeMap<u64, RemovedRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
-    /// 0 before bootstrap, and then 1. Only release 0.3 formed clusters with more [global groups](crate::store::GlobalGroups).
-    pub(crate) groups: u32,
     /// The value of `--protocol`; empty before bootstrap.
     pub(crate) protocols: String,
     /// The cluster's name. It is empty until an operator sets it.
@@ -127,13 +114,8 @@ impl System {
             str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.name);
         } else if key == RECIPIENTS_KEY {
             str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.recipients);
-        } else if key == GROUPS_KEY {
-            let row = GroupsRow::decode(value).map_err(|_| corrupt())?;
-            if row.count == 0 || row.protocol.is_empty() {
-                return Err(corrupt());
-            }
-            self.groups = row.count;
-            self.protocols = row.protocol;
+        } else if key == PROTOCOLS_KEY {
+            str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.protocols);
         } else {
             return Err(corrupt());
         }
@@ -171,11 +153,8 @@ impl System {
         true
     }
 
-    /// Records the settings of the groups.
-    pub(crate) fn form_groups(&mut self, count: u32, protocols: String) {
-        let row = GroupsRow { count, protocol: protocols.clone() };
-        self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
-        self.groups = count;
+    pub(super) fn set_protocols(&mut self, protocols: String) {
+        self.dirty.insert(Bytes::from_static(PROTOCOLS_KEY), Some(protocols.clone().into()));
         self.protocols = protocols;
     }
 
@@ -370,6 +349,6 @@ const NAME_KEY: &[u8] = b"name";
 pub(super) const THROTTLE_KEY: &[u8] = b"pace";
 pub(super) const PLACEMENT_PREFIX: &[u8] = b"place/";
 const GONE_PREFIX: &[u8] = b"gone/";
-const GROUPS_KEY: &[u8] = b"groups";
+const PROTOCOLS_KEY: &[u8] = b"protocols";
 const MEMBER_PREFIX: &[u8] = b"member/";
 const ALARM_PREFIX: &[u8] = b"alarm/";

@@ -472,7 +472,6 @@ fn the_system_tables_conform() {
             4 => Op::SetName(if flag { name } else { String::new() }),
             0 => Op::FormCluster(FormCluster {
                 members: first_records(ClusterId(9), &formed()),
-                groups: 1,
                 protocols: "raft".into(),
             }),
             1 => Op::MemberAdd(MemberAdd { peer_addr, name, learner: flag }),

@@ -81,7 +81,6 @@ impl Capacity {
     }
 
     fn copies_of(&self, topic: &TopicDescription) -> usize {
-        // A topic that was restored from a cluster with several global groups can have partitions in both.
         let is_in_data_groups = topic.groups().any(|group| group != 0);
         if is_in_data_groups { self.default_factor() } else { self.brokers.len() }
     }

@@ -234,29 +234,6 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Takes over a row of another coordinator, whose groups have other ids.
-    ///
-    /// The positions of its commits are taken here, so each offset gets the next one, and tombstones are dropped.
-    pub(crate) fn adopt_row(&mut self, key: Bytes, value: Bytes) -> Result<(), DecodeError> {
-        match Key::decode(&key)? {
-            (_, Key::Tombstone(_)) => {}
-            (id, Key::Offset(topic, partition)) => {
-                let group = self.groups.entry(id.to_owned()).or_insert_with(|| ConsumerGroup::new(id));
-                group.offsets.set_committed(
-                    &mut self.rows,
-                    id,
-                    &TopicPartition::new(topic, partition),
-                    from_stored(value)?,
-                );
-            }
-            _ => {
-                self.load_row(&key, &value)?;
-                self.rows.changed.insert(key, Some(value));
-            }
-        }
-        Ok(())
-    }
-
     /// Returns whether a consumer group has this id. A share group must not use it then.
     pub(crate) fn has_consumer_group(&self, id: &str) -> bool {
         self.groups.contains_key(id)

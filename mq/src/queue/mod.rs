@@ -91,8 +91,6 @@ pub struct Queue {
     request_seqs: RequestSeqs,
     /// The wall-clock time minus the log time.
     wall_offset_ms: i64,
-    /// Whether a rewind records its gaps, and the consumer groups that it interrupts. Older cluster versions do not.
-    pub(crate) records_rewinds: bool,
 }
 
 /// A batch and its destination.
@@ -205,7 +203,6 @@ impl Queue {
             totals,
             totals_taken: totals,
             wall_offset_ms: 0,
-            records_rewinds: true,
             topics: Topics::load(&*view)?,
             partitions: Partitions::load(&*view)?,
             shares: Shares::load(&*view)?,

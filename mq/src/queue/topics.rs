@@ -103,7 +103,7 @@ impl TopicDescription {
             partitions: 3,
             settings: Settings::default(),
             replication: Replication::default(),
-            placement: Placement { first: 0, cycle: 0, base: 0 },
+            placement: Placement { first: 0, cycle: 0 },
         }
     }
 

@@ -19,7 +19,6 @@
 mod consumer_groups;
 mod cross_group;
 pub(crate) mod delivered;
-mod global_groups;
 pub mod limits;
 mod messages;
 mod op;
@@ -40,13 +39,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_member::ClusterVersion;
 use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
     FlushPriority, Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
-    Properties, Resources, RestoredGroup, Rng, Setup, StateError, Step, Ticket,
+    Properties, Resources, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, layout};
@@ -464,7 +462,6 @@ impl LocalWork for MqStore {
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::WallTimeOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
-            Notice::ClusterVersion(version) => self.queue.records_rewinds = version >= ClusterVersion::REWIND_GAPS,
             Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
             Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
             _ => {}
@@ -591,10 +588,6 @@ impl MultiGroup for MqStore {
     /// that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
     fn backup_guard() -> Option<BackupGuard<Self>> {
         Some(BackupGuard::Freeze { op: |id, ms| Op::Freeze { id, ms }, success: QueueReply::Frozen(true) })
-    }
-
-    fn convert_global_groups(groups: &[RestoredGroup]) -> Result<(), StateError> {
-        global_groups::convert(groups)
     }
 
     /// Carries messages between the groups of this member.

@@ -327,7 +327,7 @@ fn decode_produce(field: Bytes, payload: &mut Payload) -> Result<Vec<Append>, Co
 /// log's cache it would keep its whole read buffer alive.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
-// The numbers of the operations in the log. Release 0.3 also used 108.
+// The numbers of the operations in the log.
 const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;

@@ -118,7 +118,7 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
 impl<G: Groups<MqStore>> Round<'_, G> {
     /// Proposes that the queue uses the data groups that were added to the cluster.
     fn add_groups(&mut self, first: &MqStore) {
-        let data_count = self.groups.added_groups();
+        let data_count = self.groups.data_group_count();
         if first.queue.can_grow_to(data_count) {
             self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Grow(data_count)));
         }

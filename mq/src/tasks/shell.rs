@@ -26,7 +26,7 @@ use super::scheduler::schedule;
 use super::tier::{Backlog, Visitor, check_bucket, update_bucket};
 use crate::store::requests::QueueCall;
 use crate::tier::Audit;
-use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout};
+use crate::{DATA_GROUPS_MAX, GroupLayout};
 
 /// What the tasks of one member act on. A clone shares it.
 #[derive(Clone)]
@@ -157,7 +157,7 @@ impl Shell {
     pub(super) async fn run_schedulers(self) {
         // Groups can be added later, so there is a future for every number that one can have. Each waits until this
         // member leads its group.
-        let possible = GroupLayout { count: GLOBAL_GROUPS_MAX, data_count: DATA_GROUPS_MAX, ..GroupLayout::default() };
+        let possible = GroupLayout { index: 0, data_count: DATA_GROUPS_MAX };
         join_all(possible.all().map(|group| self.schedule_while_leading(GroupId(group)))).await;
     }
 

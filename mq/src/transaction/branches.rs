@@ -20,9 +20,6 @@ pub(crate) struct Branches {
     by_id: BTreeMap<String, Branch>,
     /// The ids whose rows the next flush writes or deletes.
     dirty: BTreeSet<String>,
-    /// Set only while a backup with global groups is converted. `AbortAll` is then ignored: there it meant only the
-    /// branches of its sender, and the commit of another one may still be on its way.
-    pub(crate) has_several_coordinators: bool,
 }
 
 impl Branches {

@@ -33,7 +33,6 @@ impl Delivery {
                 Some(Message::Subtransaction(subtransaction)) => {
                     subtransaction.arrive(local.queue, local.consumer_groups, position, local.stamp_ms)
                 }
-                Some(Message::AbortAll) if transactions.branches.has_several_coordinators => {}
                 Some(Message::AbortAll) => transactions.branches.abort_all(local),
                 Some(Message::Recovered(lost)) => {
                     // A recovered data group may have lost the abort of a branch, which is its part of a transaction.
@@ -64,9 +63,7 @@ impl LocalState<'_> {
         // The jumps come first, so that no marker and no producer gets a number that was issued before.
         self.queue.skip_offsets(ahead_of, self.stamp_ms);
         self.queue.skip_producer_ids(ahead_of);
-        if self.queue.records_rewinds {
-            self.consumer_groups.record_interruptions();
-        }
+        self.consumer_groups.record_interruptions();
         self.consumer_groups.rewind(ahead_of, self.stamp_ms);
         self.queue.raise_offsets_min(ahead_of);
         match cause {

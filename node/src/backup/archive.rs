@@ -96,7 +96,8 @@ pub(crate) fn choose(url: &ArchiveUrl, at: Option<WallTime>) -> anyhow::Result<A
         Some(cluster) => Ok(Archive::new(store, cluster)),
         None => Succession::read(&store).and_then(|succession| succession.choose(at)),
     };
-    archive.with_context(|| format!("cannot use {url}"))
+    let checked = archive.and_then(|archive| archive.check_format().map(|()| archive));
+    checked.with_context(|| format!("cannot use {url}"))
 }
 
 /// Reads the private keys in a file.

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use triune_kv::internal::mvcc::{CompactOp, DeleteRangeOp, PutOp};
 use triune_kv::internal::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
-use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::users::{Accounts, User};
 use triune_storage::{Index, MemStore, OrderedStore as _};
 
@@ -60,39 +59,6 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     }
 }
 
-fn restores_with_short_revisions(snapshot: Vec<u8>) -> bool {
-    let store = MemStore::new();
-    etcd::import(&mut Cursor::new(snapshot), &store).unwrap();
-    detach(&store).unwrap();
-    has_short_revisions(&*store.view().unwrap()).unwrap()
-}
-
-#[test]
-fn an_exported_snapshot_keeps_the_revision_floor_of_its_cluster() {
-    let [backup, snapshot] = files();
-    assert!(restores_with_short_revisions(snapshot));
-
-    let older = import(&backup).unwrap();
-    keep_long_revisions(&older).unwrap();
-    detach(&older).unwrap();
-    let [.., snapshot] = bodies(&*older.view().unwrap()).unwrap();
-    assert!(!restores_with_short_revisions(snapshot));
-}
-
-#[test]
-fn a_snapshot_that_etcd_wrote_gets_short_revisions() {
-    let pass = |mut writer: bbolt::Writer<'_>| {
-        writer.end_bucket("key").unwrap();
-        writer.put(b"consistent_index", &9_u64.to_be_bytes()).unwrap();
-        writer.end_bucket("meta").unwrap();
-        writer.finish().unwrap()
-    };
-    let meta = pass(bbolt::Writer::measure(bbolt::PAGE_BYTES_MIN));
-    let mut snapshot = Vec::new();
-    pass(bbolt::Writer::new(meta, &mut snapshot).unwrap());
-    assert!(restores_with_short_revisions(snapshot));
-}
-
 #[test]
 fn etcd_gets_a_row_for_each_deleted_key() {
     let store = Arc::new(MemStore::new());
@@ -123,7 +89,7 @@ fn etcd_gets_a_row_for_each_deleted_key() {
 #[test]
 fn a_backup_of_an_earlier_format_is_rejected_with_advice() {
     let [mut file, _] = files();
-    for version in *b"1234" {
+    for version in *b"12345" {
         file[Header::MAGIC.len()] = version;
         let error = Verified::check(&mut Cursor::new(&file)).unwrap_err().to_string();
         assert!(error.contains("earlier build") && error.contains("export the data"), "{error}");

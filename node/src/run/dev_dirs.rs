@@ -12,7 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use tokio::sync::watch;
-use triune_member::host::{End, lock};
+use triune_member::host::{End, lock, lock_any_format};
 use triune_storage::layout::{DEV_MARKER, GROUPS, IDENTITY, LOCK};
 
 use crate::config::{Dev, Origin, Resolved, Setting};
@@ -50,7 +50,8 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
     check_all()?;
     let mut locks = Vec::new();
     for dir in &dirs {
-        locks.push(lock(dir, stop).await?);
+        let locked = if dev.fresh { lock_any_format(dir, stop).await } else { lock(dir, stop).await };
+        locks.push(locked?);
     }
     check_all()?;
     for dir in

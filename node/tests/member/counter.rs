@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_member::ClusterVersion;
 use triune_member::api::{CommandId, RequestError};
 use triune_member::store::{
     Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState,
@@ -30,6 +31,9 @@ pub struct Op {
     /// Waits until the leader has a surcharge, and adds that too.
     #[prost(bool, tag = "3")]
     pub with_surcharge: bool,
+    /// Stands for a field that a later release adds.
+    #[prost(bool, tag = "4")]
+    pub is_of_next_version: bool,
 }
 
 /// Reads the counter.
@@ -78,6 +82,10 @@ impl Operation for Op {
 
     fn weight(&self) -> Weight {
         Weight::Neutral
+    }
+
+    fn since(&self) -> ClusterVersion {
+        if self.is_of_next_version { ClusterVersion::TEST } else { ClusterVersion::OLDEST }
     }
 }
 

@@ -103,29 +103,6 @@ fn the_backup_of_a_restored_cluster_has_short_revisions_too() {
     }
 }
 
-/// An earlier release may have restored one of these backups, and clients have then seen its long revisions.
-#[test]
-fn a_cluster_of_an_earlier_release_keeps_long_revisions_after_its_upgrade() {
-    let mut old = Cluster::with_protocols(3, MemberLimits::default(), 10_000, "raft".parse().unwrap());
-    let mut seen = SHORT_REVISION_END;
-    for (minutes, version) in [(1, ClusterVersion::CLUSTER_NAME), (2, ClusterVersion::NEWEST)] {
-        (0..3).for_each(|n| old.stop(n));
-        old.version_max = version;
-        (0..3).for_each(|n| old.start(n));
-        old.settle();
-        old.run_for(Nanos::from_secs(5));
-        old.call(0, Call::RaiseVersion).unwrap();
-        issue_revision(&mut old);
-        old.run_for(Nanos::from_secs(10));
-
-        let mut c = restored_as(&saved_rows(&old), "raft", 1, Rewind::default(), minutes);
-        c.settle();
-        let revision = issue_revision(&mut c);
-        assert!(revision > seen, "{revision} after {seen}, from version {version}");
-        seen = revision;
-    }
-}
-
 #[test]
 fn a_clock_that_is_behind_the_backup_still_makes_the_numbers_jump() {
     let mut c = restored_as(&backup(), "raft", 1, Rewind::default(), -1_000_000);
@@ -223,10 +200,19 @@ fn saved_rows(c: &Cluster) -> StoreBatch {
 
 #[test]
 fn restored_rows_keep_their_cluster_version() {
-    let mut c = restored(&backup(), "raft", 1);
+    let mut upgraded = Cluster::ready(1);
+    upgraded.stop(0);
+    upgraded.version_max = ClusterVersion::TEST;
+    upgraded.start(0);
+    upgraded.run_for(Nanos::from_secs(5));
+    upgraded.call(0, Call::RaiseVersion).unwrap();
+    upgraded.call(0, put("k", "v")).unwrap();
+    upgraded.run_for(Nanos::from_secs(10));
+
+    let mut c = Cluster::new(1);
     c.stop(0);
-    c.version_max = ClusterVersion::OLDEST;
-    let too_old = Fatal::TooOld { mine: ClusterVersion::OLDEST, cluster: ClusterVersion::NEWEST };
+    restore_disks(&mut c, &saved_rows(&upgraded), Rewind::default());
+    let too_old = Fatal::TooOld { mine: ClusterVersion::NEWEST, cluster: ClusterVersion::TEST };
     assert_eq!(c.try_start(0), Err(MemberError::Settings(too_old)));
 }
 
@@ -239,14 +225,19 @@ fn restored_as(rows: &StoreBatch, protocol: &str, size: usize, rewind: Rewind, m
     let mut c = Cluster::with_protocols(size as u64, MemberLimits::default(), 10_000, protocol.parse().unwrap());
     (0..size).for_each(|n| c.stop(n));
     c.wall_ms = c.wall_ms.saturating_add_signed(minutes * 60_000);
-    for n in 0..size {
+    restore_disks(&mut c, rows, rewind);
+    (0..size).for_each(|n| c.start(n));
+    c
+}
+
+/// Replaces the disks of the stopped members.
+fn restore_disks(c: &mut Cluster, rows: &StoreBatch, rewind: Rewind) {
+    for n in 0..c.nodes.len() {
         c.nodes[n].disk = Disk::default();
         let store = &*c.nodes[n].disk.files.first;
         store.commit(rows.clone()).unwrap();
         let changes = detach(&*store.view().unwrap(), None, rewind).unwrap();
         store.commit(changes).unwrap();
         attach(store, Configuration::of(c.nodes.iter().map(|node| node.id))).unwrap();
-        c.start(n);
     }
-    c
 }

@@ -1,4 +1,4 @@
-//! Rolling upgrades, with members that understand different cluster versions.
+//! Rolling upgrades, from the newest cluster version to one that only tests have.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use triune_member::ClusterVersion;
 use triune_member::api::{Call, Fatal, RequestError};
-use triune_member::format::cut::Fence;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
@@ -15,22 +14,25 @@ use triune_transport::{Channel, NodeId};
 
 use super::kit::{Cluster, get, put, value_of};
 use super::serving::secs;
+use crate::counter;
 use crate::typed::Reply;
 
-const OLD: ClusterVersion = ClusterVersion::OLDEST;
-const NEW: ClusterVersion = ClusterVersion::NEWEST;
+const OLD: ClusterVersion = ClusterVersion::NEWEST;
+const NEW: ClusterVersion = ClusterVersion::TEST;
 const TOO_OLD: Fatal = Fatal::TooOld { mine: OLD, cluster: NEW };
 
 #[test]
-fn a_new_cluster_starts_with_the_newest_version() {
-    let mut c = Cluster::ready(3);
-    (0..3).for_each(|n| assert_eq!(version(&mut c, n), NEW));
+fn a_new_cluster_starts_with_the_newest_version_of_its_members() {
+    for version_max in [OLD, NEW] {
+        let mut c = new_cluster("raft", 10_000, version_max);
+        (0..3).for_each(|n| assert_eq!(version(&mut c, n), version_max));
+    }
 }
 
 #[test]
 fn members_go_forward_and_back_until_the_version_is_raised() {
     for protocol in ["raft", "paxos", "zab"] {
-        let mut c = old_cluster(protocol, 10_000);
+        let mut c = new_cluster(protocol, 10_000, OLD);
         for version_max in [NEW, OLD, NEW] {
             for n in 0..3 {
                 restart(&mut c, n, version_max);
@@ -49,14 +51,16 @@ fn members_go_forward_and_back_until_the_version_is_raised() {
 
 #[test]
 fn a_member_that_is_old_or_unreachable_prevents_raising() {
-    let mut c = old_cluster("raft", 10_000);
+    let mut c = new_cluster("raft", 10_000, OLD);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
-        assert!(rejection(c.call(asked, Call::RaiseVersion)).contains(": m3 understands only version 29;"));
+        assert!(
+            rejection(c.call(asked, Call::RaiseVersion)).contains(&format!(": m3 understands only version {OLD};"))
+        );
     }
     restart(&mut c, 2, NEW);
     restart(&mut c, 1, OLD);
-    assert!(rejection(c.call(0, Call::RaiseVersion)).contains(": m2 understands only version 29;"));
+    assert!(rejection(c.call(0, Call::RaiseVersion)).contains(&format!(": m2 understands only version {OLD};")));
     restart(&mut c, 1, NEW);
     c.stop(1);
     assert!(rejection(c.call(0, Call::RaiseVersion)).contains(": m2 is unreachable"));
@@ -64,41 +68,41 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
 }
 
 #[test]
-fn no_fence_is_logged_while_an_older_member_could_not_lift_it() {
-    let mut c = old_cluster("raft", 10_000);
-    (0..3).for_each(|n| restart(&mut c, n, NEW));
-    super::fence::send(&mut c, &[Fence::raised(1)]);
-    c.call(0, put("k", "v")).unwrap();
-    c.call(0, Call::RaiseVersion).unwrap();
-    super::fence::send(&mut c, &[Fence::raised(1)]);
-    assert_eq!(c.call(0, put("k", "v")).err(), Some(RequestError::NoLeader));
-}
-
-#[test]
 fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
-    let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
-    let mut c = old_cluster("raft", 10_000);
+    let add = || Call::write(counter::Op { amount: 1, is_of_next_version: true, ..counter::Op::default() });
+    let mut c = new_cluster("raft", 10_000, OLD);
     (0..3).for_each(|n| restart(&mut c, n, NEW));
     c.run_for(secs(5));
     let entries = c.log_len();
-    assert!(rejection(c.call(0, set_name("shop"))).contains("version 30, but the cluster has 29;"));
-    let set_recipients = Call::write(system::Op::SetRecipients("age1".into()));
-    assert!(rejection(c.call(0, set_recipients)).contains("needs cluster version 31"));
+    assert!(rejection(c.call(0, add())).contains(&format!("version {NEW}, but the cluster has {OLD};")));
     c.run_for(secs(1));
     assert_eq!(c.log_len(), entries);
 
     c.call(0, Call::RaiseVersion).unwrap();
+    c.call(0, add()).unwrap();
+    c.run_for(secs(2));
+    restart(&mut c, 1, NEW);
+    let Ok(Reply::Other(total)) = c.call(1, Call::read::<counter::Counter>(counter::Query)) else { panic!("no total") };
+    assert_eq!(total.downcast::<counter::Total>().unwrap().0, 1);
+    assert_eq!(version(&mut c, 1), NEW);
+}
+
+#[test]
+fn the_name_of_the_cluster_survives_an_upgrade() {
+    let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
+    let mut c = new_cluster("raft", 10_000, OLD);
     assert!(rejection(c.call(0, set_name("a\"b"))).contains("letters"));
     c.call(0, set_name("shop")).unwrap();
     c.run_for(secs(2));
-    restart(&mut c, 1, NEW);
+    (0..3).for_each(|n| restart(&mut c, n, NEW));
+    c.call(0, Call::RaiseVersion).unwrap();
     let Ok(Reply::Status(status)) = c.call(1, Call::Status) else { panic!("no status") };
-    assert_eq!((status.cluster_name.as_str(), status.cluster_version), ("shop", NEW));
+    assert_eq!(status.cluster_name, "shop");
 }
 
 #[test]
 fn an_old_binary_rejects_the_data_and_leaves_it_to_a_new_one() {
-    let mut c = Cluster::ready(3);
+    let mut c = new_cluster("raft", 10_000, NEW);
     c.call(0, put("k", "v")).unwrap();
     c.run_for(secs(2));
     c.stop(0);
@@ -111,7 +115,7 @@ fn an_old_binary_rejects_the_data_and_leaves_it_to_a_new_one() {
 #[test]
 fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
     for (muted, keep_entries) in [(Channel::Log, 10_000), (Channel::Service, 10_000), (Channel::Service, 1)] {
-        let mut c = old_cluster("raft", keep_entries);
+        let mut c = new_cluster("raft", keep_entries, OLD);
         (0..3).for_each(|n| restart(&mut c, n, NEW));
         let (leader, name, peer_addr) = (c.leader().unwrap(), "m4".to_owned(), "m4:2380".to_owned());
         c.call(leader, Call::MemberAdd { peer_addr: peer_addr.clone(), name: name.clone(), learner: false }).unwrap();
@@ -127,13 +131,13 @@ fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
     }
 }
 
-/// If this fails, follow "Change a format" in `CONTRIBUTING.md`. Never extend the lists of the oldest version.
+/// If this fails, follow `member/docs/changing-a-format.md`. Never extend the lists of the oldest version.
 #[test]
 fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
-        [17..=29, 32..=38, 48..=49, 64..=73, 96..=119, 126..=126, 130..=130, 134..=136];
+        [17..=29, 31..=38, 48..=49, 64..=73, 96..=119, 126..=126, 130..=130, 134..=136];
     const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 38..=43, 244..=244];
-    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME)];
+    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[];
     const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
 
     let stores = [
@@ -145,7 +149,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
         operations::<triune_cache::store::CacheDecisions>,
     ];
     for (number, since) in stores.into_iter().flat_map(|list| list()) {
-        let oldest = OLDEST_OPERATIONS.iter().any(|range| range.contains(&number)).then_some(OLD);
+        let oldest = OLDEST_OPERATIONS.iter().any(|range| range.contains(&number)).then_some(ClusterVersion::OLDEST);
         let listed = LATER_OPERATIONS.iter().find(|(later, _)| *later == number).map(|(_, since)| *since).or(oldest);
         assert!(listed.is_some(), "operation {number} has no cluster version");
         assert!(since.is_none() || since == listed, "`since` of operation {number} returns {since:?}");
@@ -158,7 +162,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 15, "members of two releases could not connect");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 16, "members of two releases could not connect");
     assert_eq!(triune_cache::Batch::REVISION, 9, "log a new revision only from a new cluster version on");
 }
 
@@ -171,9 +175,9 @@ fn operations<E: Engine>() -> Vec<(u32, Option<ClusterVersion>)> {
     E::Op::NUMBERS.filter_map(decode).collect()
 }
 
-fn old_cluster(protocol: &str, keep_entries: u64) -> Cluster {
+fn new_cluster(protocol: &str, keep_entries: u64, version_max: ClusterVersion) -> Cluster {
     let mut c = Cluster::with_protocols(3, MemberLimits::default(), keep_entries, protocol.parse().unwrap());
-    c.version_max = OLD;
+    c.version_max = version_max;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
     c.add_data_groups(1);

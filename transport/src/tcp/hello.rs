@@ -25,7 +25,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// rolling upgrade.
 ///
 /// It does not cover the messages inside the frames. The application sends a new one only when all peers understand it.
-pub const PROTOCOL_VERSION: u16 = 15;
+pub const PROTOCOL_VERSION: u16 = 16;
 /// The size limit of the application's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.
@@ -70,7 +70,7 @@ pub enum Rejection {
     WrongCluster,
     /// The acceptor is not the disk the dialer expected: it was replaced, or the address is another member's.
     WrongNode,
-    /// The two ends use different protocol versions. Upgrade all members together.
+    /// The two ends use different protocol versions. Run builds with the same one on all members.
     BadVersion,
     /// Both ends have the same disk id: a copied data directory, or a member that dialled itself.
     SameNode,
@@ -124,7 +124,7 @@ impl fmt::Display for Rejection {
         f.write_str(match self {
             Self::WrongCluster => "wrong cluster",
             Self::WrongNode => "wrong node id: the member at this address has another data directory now",
-            Self::BadVersion => "incompatible protocol version; upgrade all members together",
+            Self::BadVersion => "incompatible protocol version; the members run builds that cannot form a cluster",
             Self::SameNode => "same node id on both ends",
             Self::Busy => "busy",
             Self::NoCluster => "not in a cluster yet",
@@ -178,7 +178,7 @@ pub enum HelloError {
     #[error("the other end uses TLS, but this member does not")]
     Tls,
     /// The other end uses another version of the protocol.
-    #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; upgrade all members together")]
+    #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; its build cannot join this cluster")]
     Version { theirs: u16 },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
     #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn a_hello_has_the_released_bytes() {
-        let released = "747269756e650d0a0f000100360000008855225f07000000000000000100000000000000020000000000000002\
+        let released = "747269756e650d0a1000010036000000aa8072d107000000000000000100000000000000020000000000000002\
             006d300e003132372e302e302e313a32333830060000006c6973746564";
         let wire = sample().encode(HelloKind::Open(Open::Link(Lane::Bulk)));
         assert_eq!(format!("{:x}", Bytes::copy_from_slice(&wire)), released);

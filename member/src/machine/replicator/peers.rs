@@ -64,14 +64,7 @@ impl Peers {
 
     /// See [`Availability::priority_penalty`].
     pub(super) fn priority_penalty(&self, peer: NodeId) -> u32 {
-        self.get(peer).and_then(|availability| availability.priority_penalty).unwrap_or(0)
-    }
-
-    /// The penalty by which groups are spread. It is 0 while a peer ignores priorities, because that one would hand
-    /// each group back.
-    pub(super) fn placement_penalty(&self, member: Availability) -> u32 {
-        let is_understood = || self.iter().all(|(_, peer)| peer.priority_penalty.is_some());
-        member.priority_penalty.filter(|penalty| *penalty > 0 && is_understood()).unwrap_or(0)
+        self.get(peer).map_or(0, |availability| availability.priority_penalty)
     }
 
     /// Whether `peer` can stand in for this member, whose memory is at `level`.
@@ -135,7 +128,7 @@ impl Replicator {
             is_stopping: self.placement.draining,
             is_repairing: !self.repairing.is_empty(),
             ignores_groups: !self.space.ignored_groups.is_empty(),
-            priority_penalty: Some((u8::MAX - self.factory.config.priority).into()),
+            priority_penalty: (u8::MAX - self.factory.config.priority).into(),
         }
     }
 
@@ -174,7 +167,7 @@ impl Replicator {
         }
 
         let own_penalty = u32::from(u8::MAX - self.factory.config.priority);
-        let lower_priority = self.peers.select(|peer| peer.priority_penalty > Some(own_penalty));
+        let lower_priority = self.peers.select(|peer| peer.priority_penalty > own_penalty);
         if lower_priority != self.peers.published_lower_priority {
             self.peers.published_lower_priority.clone_from(&lower_priority);
             turn.output(Output::LowerPriority(lower_priority));
@@ -268,19 +261,3 @@ impl Replicator {
 /// How long a status counts if no other follows.
 const STATUS_TIMEOUT: Nanos = Nanos::from_secs(3);
 const REPEAT_REPLICAS_EVERY: Nanos = Nanos::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn priorities_move_no_group_while_a_peer_ignores_them() {
-        let distant = Availability { priority_penalty: Some(55), ..Availability::default() };
-        let mut peers = Peers::default();
-        for (availability, expected) in [(Availability::default(), 0), (distant, 55)] {
-            let received = Received { availability, ..Received::default() };
-            peers.received.insert(NodeId(1), received);
-            assert_eq!(peers.placement_penalty(distant), expected);
-        }
-    }
-}

@@ -67,8 +67,8 @@ impl AllGroups for Coordination<'_, '_> {
         self.turn.now
     }
 
-    fn added_groups(&self) -> u32 {
-        self.state.system().tables.placement.added_groups()
+    fn data_group_count(&self) -> u32 {
+        self.state.system().tables.placement.data_groups()
     }
 
     fn next_hosted(&self, after: GroupId) -> Option<GroupId> {

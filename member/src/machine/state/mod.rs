@@ -156,8 +156,6 @@ impl State {
             ToState::LeaderGossip(id, gossip) => {
                 self.run(turn, FIRST_GROUP, |first, _| first.stores.on_gossip(id, &gossip))
             }
-            // An older member would never lift the fence.
-            ToState::Fence(_) if self.first().applied.version < ClusterVersion::SWITCHOVER => {}
             ToState::Fence(fence) => self.run_all(turn, |group, turn| group.propose_fence(turn, fence)),
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),

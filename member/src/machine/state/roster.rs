@@ -13,7 +13,6 @@ use triune_transport::NodeId;
 use super::State;
 use super::group::Urgency;
 use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Output};
-use crate::error::GlobalGroups;
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Progress, ToFrontend, ToReplicator, Turn};
 use crate::placement::Placement;
@@ -59,11 +58,10 @@ impl State {
         self.roster.built_from = Some(version);
         self.rebuild_roster();
         let tables = &self.system().tables;
-        if tables.groups == 0 {
+        if tables.protocols.is_empty() {
             // The first member table has not arrived.
             return Ok(());
         }
-        GlobalGroups::check(tables.groups)?;
         if self.protocols != tables.protocols {
             return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
         }

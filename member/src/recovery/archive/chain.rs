@@ -125,7 +125,6 @@ impl Chain {
             gaps: last.map_or(0, |last| last.gaps),
             retention_ms: 0,
             recipients_crc: crc32c::crc32c(cut.recipients.as_bytes()),
-            has_one_global_group: true,
         };
         self.record_span(&mut manifest);
         manifest
@@ -284,13 +283,10 @@ mod tests {
     fn a_manifest_records_each_group_and_is_final_when_all_are_fenced() {
         let mut chain = chain();
         let fenced = CutPoint { group: FIRST_DATA_GROUP.0, digest: 7, is_fenced: true, recovered_at: 3, ..at(20) };
-        let mut points = [at(10), CutPoint { group: 1, ..fenced }, fenced];
+        let mut points = [at(10), fenced, CutPoint { group: FIRST_DATA_GROUP.0 + 1, ..fenced }];
         let manifest = put_cut(&mut chain, 2_000, &points);
         let group = manifest.group(FIRST_DATA_GROUP).unwrap();
         assert_eq!([group.index, group.digest, group.recovered_at], [20, 7, 3]);
-        assert_eq!(manifest.check_groups(), Ok(()));
-        let of_older_release = Manifest { has_one_global_group: false, ..manifest.clone() };
-        assert!(of_older_release.check_groups().unwrap_err().to_string().contains("--groups 2"));
         assert!(!manifest.is_final(0));
         points[0].is_fenced = true;
         assert!(put_cut(&mut chain, 3_000, &points).is_final(0));

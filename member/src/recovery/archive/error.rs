@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::error::{Fatal, GlobalGroups, StateError};
+use crate::error::{Fatal, StateError};
 
 /// Why an operation on the archive failed. A `key` includes the cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,9 +30,12 @@ pub enum ArchiveError {
     /// snapshot.
     #[error("the entries of group {group} do not lead to the state that {key} records")]
     Diverged { key: String, group: u32 },
-    /// Restore a backup of the cluster instead.
-    #[error(transparent)]
-    GlobalGroups(#[from] GlobalGroups),
+    /// Use the build that has written the archive.
+    #[error(
+        "the object {key} was written by an earlier build of Triune, in a format that this build cannot read; the \
+         archive was not changed. Restore it with that build, export the data, and import it into a new cluster"
+    )]
+    Older { key: String },
     /// Choose another time or another URL. The text says which.
     #[error("{0}")]
     Unavailable(String),

@@ -10,8 +10,7 @@ use triune_transport::GroupId;
 
 use super::error::ArchiveError;
 use super::objects::{Archive, HOUR_MS, timed_key};
-use crate::error::GlobalGroups;
-use crate::ids::{FIRST_DATA_GROUP, is_data_group};
+use crate::ids::is_data_group;
 
 /// The fields encoded in a manifest's key. Keys sort by `log_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -77,15 +76,12 @@ pub struct Manifest {
     /// How many gaps the cluster's archive has had.
     #[prost(uint64, tag = "9")]
     pub gaps: u64,
-    /// How long a successor keeps this archive at least, or 0 if that is unknown.
+    /// How long a successor keeps this archive at least.
     #[prost(uint64, tag = "30")]
     pub retention_ms: u64,
     /// The CRC-32C of the cluster's recipients at the cut, which is 0 without encryption.
     #[prost(fixed32, tag = "31")]
     pub recipients_crc: u32,
-    /// Whether every group but 0 is a data group, whatever its number. Release 0.3 does not set it.
-    #[prost(bool, tag = "32")]
-    pub has_one_global_group: bool,
 }
 
 /// One group at a cut.
@@ -196,13 +192,6 @@ impl Manifest {
         self.groups.get(self.groups.binary_search_by_key(&id.0, |group| group.group).ok()?)
     }
 
-    /// Fails if the cut is from a cluster with several global groups, whose entries this release cannot apply.
-    pub(super) fn check_groups(&self) -> Result<(), GlobalGroups> {
-        let unplaced =
-            self.groups.iter().filter(|group| !self.has_one_global_group && group.group < FIRST_DATA_GROUP.0);
-        GlobalGroups::check(unplaced.count() as u32)
-    }
-
     /// Lists the data groups.
     pub fn data_groups(&self) -> impl Iterator<Item = GroupId> + Clone {
         self.groups.iter().map(|group| GroupId(group.group)).filter(|group| is_data_group(*group))
@@ -234,6 +223,18 @@ impl Archive {
     /// If the bucket fails, or the object is missing or corrupt.
     pub fn manifest(&self, key: CutKey) -> Result<Manifest, ArchiveError> {
         self.get_message(&key.to_string())
+    }
+
+    /// Rejects the archive of an earlier build. Call it before writing to the directory of another cluster.
+    ///
+    /// # Errors
+    /// Only [`ArchiveError::Older`]. Other failures are left to the requests that follow, which may retry.
+    pub fn check_format(&self) -> Result<(), ArchiveError> {
+        let Ok(Some(newest)) = self.newest_cut(|_| true) else { return Ok(()) };
+        match self.manifest(newest) {
+            Err(error @ ArchiveError::Older { .. }) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Lists the cuts after this log time, in order.

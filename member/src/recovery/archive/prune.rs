@@ -53,7 +53,11 @@ pub(crate) fn prune_former(archive: &Archive, now: WallTime, retention_ms: u64) 
         let mut former = succession.archive(cluster);
         former.concurrency = archive.concurrency;
         let Some(newest) = former.newest_cut(|_| true)? else { continue };
-        let own_retention_ms = former.intact_manifest(newest)?.map_or(0, |manifest| manifest.retention_ms);
+        let own_retention_ms = match former.intact_manifest(newest) {
+            // The archive of an earlier build is left to the operator.
+            Err(ArchiveError::Older { .. }) => continue,
+            manifest => manifest?.map_or(0, |manifest| manifest.retention_ms),
+        };
         let used_at = replaced_at.max(WallTime(newest.wall_time_ms)).max(former.running_at()?);
         if now.0.saturating_sub(used_at.0) <= retention_ms.max(own_retention_ms).max(RUNNING_MS_MAX) {
             continue;

@@ -112,7 +112,6 @@ impl Restorer {
         open: &mut OpenRows<'_>,
         on_progress: &mut dyn FnMut(Progress) -> bool,
     ) -> Result<(), ArchiveError> {
-        target.check_groups()?;
         let mut report = |progress| if on_progress(progress) { Ok(()) } else { Err(ArchiveError::Interrupted) };
         let goals = self.open_groups(target, open, &mut report)?;
         let after_ms = goals.values().map(|goal| goal.after_ms).min().unwrap_or(0);

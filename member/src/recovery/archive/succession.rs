@@ -9,7 +9,6 @@
 //! 1. Every cluster archives into its own directory, whether it is current or not.
 //! 2. A cluster that never was current, such as a drill, has no effect on the others, and they do not delete it.
 //! 3. A former cluster renews its object `running` for as long as it runs, because an idle one takes no cuts.
-//! 4. Archives of 0.3.0 have no record. If only one cluster has cuts, it is current. Otherwise none is.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,8 +26,6 @@ use super::objects::Archive;
 pub struct Succession {
     store: Arc<dyn ObjectStore>,
     changes: Vec<Change>,
-    /// Without a record, the clusters that have cuts (rule 4).
-    unrecorded: Vec<ClusterId>,
 }
 
 /// The fields of one key.
@@ -57,7 +54,7 @@ pub struct ClusterRole {
 }
 
 impl Succession {
-    /// Reads the history. That takes one listing if the URL has a record.
+    /// Reads the history. That takes one listing.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -65,17 +62,12 @@ impl Succession {
         let keys = store.list(CURRENT, "");
         let keys = keys.map_err(|error| ArchiveError::Bucket { key: CURRENT.into(), cause: error.to_string() })?;
         let changes = Vec::from_iter(keys.iter().filter_map(|key| Change::parse(key)));
-        let timelines = if changes.is_empty() { Timeline::list(store)? } else { Vec::new() };
-        let unrecorded = timelines.iter().map(|timeline| timeline.archive.cluster()).collect();
-        Ok(Self { store: Arc::clone(store), changes, unrecorded })
+        Ok(Self { store: Arc::clone(store), changes })
     }
 
-    /// Returns `None` if the URL has no cluster, or has several and no record.
+    /// Returns `None` if the URL has no record.
     pub fn current(&self) -> Option<ClusterId> {
-        match self.unrecorded.as_slice() {
-            [only] => Some(*only),
-            _ => self.changes.last().map(|change| change.cluster),
-        }
+        self.changes.last().map(|change| change.cluster)
     }
 
     /// Returns the cluster that the current one has replaced.
@@ -104,7 +96,11 @@ impl Succession {
     /// If the bucket fails, and [`ArchiveError::Unavailable`] if no cluster is current.
     pub fn choose(&self, at: Option<WallTime>) -> Result<Archive, ArchiveError> {
         let Some(current) = self.current() else {
-            let advice = if self.unrecorded.is_empty() { NO_ARCHIVE } else { NO_CURRENT };
+            let timelines = Timeline::list(&self.store)?;
+            for timeline in &timelines {
+                timeline.archive.check_format()?;
+            }
+            let advice = if timelines.is_empty() { NO_ARCHIVE } else { NO_CURRENT };
             return Err(ArchiveError::Unavailable(advice.into()));
         };
         let Some(at) = at else { return Ok(self.archive(current)) };
@@ -131,7 +127,6 @@ impl Succession {
         let published = self.store.publish(&key, Bytes::new());
         published.map_err(|error| ArchiveError::Bucket { key, cause: error.to_string() })?;
         self.changes.push(Change { number, at: now, cluster });
-        self.unrecorded.clear();
         Ok(())
     }
 
@@ -141,9 +136,7 @@ impl Succession {
 
     /// Makes the changes that need no operator, on behalf of the running cluster `own`.
     fn advance(&mut self, own: ClusterId, now: WallTime) -> Result<(), ArchiveError> {
-        let Some(current) = self.current().or(self.unrecorded.is_empty().then_some(own)) else { return Ok(()) };
-        // A cluster that is current by rule 4 must be recorded before a second one has a cut.
-        self.make_current(current, now)?;
+        let Some(current) = self.current() else { return self.make_current(own, now) };
         if current != own && self.archive(current).successor()? == Some(own) {
             self.make_current(own, now)?;
         }
@@ -209,7 +202,7 @@ impl Archive {
     pub(super) fn running_at(&self) -> Result<WallTime, ArchiveError> {
         match self.find_message(RUNNING) {
             // A cluster that runs replaces the object. One that does not must not stop the current cluster's cuts.
-            Err(ArchiveError::Corrupt { .. }) => Ok(WallTime(0)),
+            Err(ArchiveError::Corrupt { .. } | ArchiveError::Older { .. }) => Ok(WallTime(0)),
             found => Ok(WallTime(found?.unwrap_or(0))),
         }
     }
@@ -217,7 +210,7 @@ impl Archive {
     /// Returns the standby that has taken over. A corrupt `end` must not stop the cuts of a cluster that is restored.
     fn successor(&self) -> Result<Option<ClusterId>, ArchiveError> {
         match self.end() {
-            Err(ArchiveError::Corrupt { .. }) => Ok(None),
+            Err(ArchiveError::Corrupt { .. } | ArchiveError::Older { .. }) => Ok(None),
             found => Ok(found?.map(|end| end.successor())),
         }
     }
@@ -240,5 +233,5 @@ const RENEWAL_MS: u64 = 60_000;
 pub(super) const RUNNING_MS_MAX: u64 = 3 * RENEWAL_MS;
 
 const NO_ARCHIVE: &str = "there is no archive; check the URL, and that the members have --archive";
-const NO_CURRENT: &str = "several clusters have written to this URL, and none is current; see `triune archive list`. \
+const NO_CURRENT: &str = "no cluster at this URL is recorded as current; see `triune archive list`. \
                           Run `triune archive make-current`, or add a cluster's directory to the URL";

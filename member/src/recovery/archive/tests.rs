@@ -39,6 +39,13 @@ impl Primary {
         Self::in_bucket(Arc::default(), 1)
     }
 
+    /// The first cluster at its URL, after its coordinator has recorded that.
+    fn current() -> Self {
+        let first = Self::new();
+        first.role();
+        first
+    }
+
     fn in_bucket(bucket: Arc<MemObjects>, cluster: u64) -> Self {
         let config = WalConfig { segment_bytes: 64 << 10, ..WalConfig::default() };
         let rows = Arc::new(MemStore::new());
@@ -395,36 +402,55 @@ fn entries_are_encrypted_and_need_the_right_key() {
 }
 
 #[test]
-fn a_drill_never_replaces_production_even_if_that_has_no_record() {
-    for has_record in [true, false] {
-        let mut production = Primary::new();
-        if has_record {
-            assert!(production.role().is_current());
-        }
-        production.write_and_cut();
-        assert_eq!(production.chosen(None), 1);
-        let drill = production.start_other(2, START_MS + 60_000);
-        assert_eq!([None, Some(drill.now_ms)].map(|at_ms| drill.chosen(at_ms)), [1, 1]);
-        assert_eq!(drill.role(), ClusterRole { own: 2, current: Some(1), ..ClusterRole::default() });
-        assert_eq!(production.role(), ClusterRole { own: 1, current: Some(1), ..ClusterRole::default() });
-    }
+fn a_drill_never_replaces_production() {
+    let mut production = Primary::new();
+    assert!(production.role().is_current());
+    production.write_and_cut();
+    assert_eq!(production.chosen(None), 1);
+    let drill = production.start_other(2, START_MS + 60_000);
+    assert_eq!([None, Some(drill.now_ms)].map(|at_ms| drill.chosen(at_ms)), [1, 1]);
+    assert_eq!(drill.role(), ClusterRole { own: 2, current: Some(1), ..ClusterRole::default() });
+    assert_eq!(production.role(), ClusterRole { own: 1, current: Some(1), ..ClusterRole::default() });
 }
 
 #[test]
-fn of_several_clusters_without_a_record_none_is_current_until_one_is_named() {
+fn after_the_loss_of_the_record_no_cluster_is_chosen_until_one_is_named() {
     let mut first = Primary::new();
     let mut second = Primary::in_bucket(first.bucket.clone(), 2);
     first.write_and_cut();
     second.write_and_cut();
-    assert_eq!(second.role().current, None);
     assert!(second.succession().choose(None).unwrap_err().to_string().contains("make-current"));
     second.make_current();
     assert_eq!(first.chosen(None), 2);
 }
 
 #[test]
+fn an_archive_of_an_earlier_build_is_rejected_and_never_deleted() {
+    let mut earlier = Primary::current();
+    let cut = earlier.write_and_cut();
+    for key in earlier.keys("") {
+        let mut object = earlier.bucket.get(&key).unwrap().to_vec();
+        object.truncate(object.len() - size_of::<u32>());
+        object[..8].copy_from_slice(b"TRIUNEA1");
+        let own_key = key.strip_prefix("cluster-1/").unwrap();
+        object.extend(crc32c::crc32c_append(crc32c::crc32c(own_key.as_bytes()), &object).to_le_bytes());
+        earlier.bucket.publish(&key, object.into()).unwrap();
+    }
+    let objects = || Vec::from_iter(earlier.keys("").into_iter().map(|key| (earlier.bucket.get(&key).unwrap(), key)));
+    let before = objects();
+    for error in [earlier.archive.check_format().unwrap_err(), earlier.archive.manifest(cut).unwrap_err()] {
+        assert!(error.to_string().contains("earlier build"), "{error}");
+    }
+
+    let later = earlier.start_other(2, START_MS + 60_000);
+    later.make_current();
+    prune_former(&later.archive, WallTime(START_MS + 10 * DAY_MS), DAY_MS).unwrap();
+    assert!(objects() == before, "the archive was changed");
+}
+
+#[test]
 fn a_time_chooses_the_cluster_that_served_then() {
-    let mut first = Primary::new();
+    let mut first = Primary::current();
     first.write_and_cut();
     let mut wrong = first.start_other(2, START_MS + 60_000);
     let not_yet_current_ms = wrong.now_ms;
@@ -446,7 +472,7 @@ fn a_time_chooses_the_cluster_that_served_then() {
 
 #[test]
 fn only_the_promoted_standby_succeeds_a_cluster_that_has_ended() {
-    let mut old = Primary::new();
+    let mut old = Primary::current();
     old.write_and_cut();
     let end = End::default();
     old.archive.put_end(&end).unwrap();
@@ -459,7 +485,7 @@ fn only_the_promoted_standby_succeeds_a_cluster_that_has_ended() {
 
 #[test]
 fn a_corrupt_end_of_the_current_cluster_stops_no_other() {
-    let mut old = Primary::new();
+    let mut old = Primary::current();
     old.write_and_cut();
     old.bucket.publish("cluster-1/end", "corrupt".into()).unwrap();
     assert_eq!(old.start_other(2, old.now_ms).role().current, Some(1));
@@ -467,7 +493,7 @@ fn a_corrupt_end_of_the_current_cluster_stops_no_other() {
 
 #[test]
 fn a_former_cluster_that_runs_is_reported_on_both_sides() {
-    let mut old = Primary::new();
+    let mut old = Primary::current();
     old.write_and_cut();
     let mut new = old.start_other(2, START_MS + 60_000);
     new.make_current();
@@ -480,7 +506,7 @@ fn a_former_cluster_that_runs_is_reported_on_both_sides() {
 
 #[test]
 fn a_former_cluster_is_deleted_once_it_has_been_down_for_its_own_retention() {
-    let mut old = Primary::new();
+    let mut old = Primary::current();
     old.write_and_cut();
     old.archive.put_manifest(&Manifest { retention_ms: 7 * DAY_MS, ..old.chain.last().unwrap().clone() }).unwrap();
     let drill = old.start_other(2, START_MS);

@@ -25,7 +25,6 @@ use crate::recovery::archive::{
     Archive, ArchiveError, Chain, ChainSettings, ClusterRole, CutKey, EntriesObject, EntryRange, Manifest,
     PrimaryRecord, WallTime, prune, prune_former, remaining,
 };
-use crate::version::ClusterVersion;
 
 pub(super) struct Coordinator<Io> {
     io: Io,
@@ -182,8 +181,7 @@ impl<Io: CoordinatorIo> Coordinator<Io> {
             self.review_role(cut.time).await?;
         }
         *self.recipients.lock() = Some(cut.recipients.clone());
-        let stored = (cut.version >= ClusterVersion::ARCHIVE_RECIPIENTS).then(|| cut.recipients.clone());
-        self.status.update(|status| status.recipients = stored);
+        self.status.update(|status| status.recipients = Some(cut.recipients.clone()));
 
         let log_ms = chain.lock().log_ms_of(cut);
         let wanted = chain.lock().wanted(cut);

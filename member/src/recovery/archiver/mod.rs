@@ -45,14 +45,12 @@ use self::uploader::{PeerRequest, Uploader};
 use super::StartError;
 use crate::api::{Call, Fatal, Request, RequestError};
 use crate::format::cut::Fence;
-use crate::handle::calls;
 use crate::handle::clock::boot_time;
 use crate::handle::{MemberClient, Relay};
 use crate::random::random_id;
 use crate::recovery::archive::Archive;
 use crate::store::list::StoreList;
 use crate::system::Op;
-use crate::version::ClusterVersion;
 
 /// A member's part in the archive, before the member runs.
 pub(crate) struct Archiver {
@@ -106,14 +104,8 @@ impl Archiver {
         let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.status), request);
         let coordinate = async {
             // This comes first, so that a restored cluster with new keys uploads nothing for the old ones.
-            let mut is_done = self.store_recipients().await;
-            let store_after_upgrade = async {
-                while !is_done {
-                    sleep(UPGRADE_INTERVAL).await;
-                    is_done = self.store_recipients().await;
-                }
-            };
-            tokio::join!(coordinator.run(self.member_client.topology()), store_after_upgrade);
+            self.store_recipients().await;
+            coordinator.run(self.member_client.topology()).await;
         };
         tokio::join!(
             coordinate,
@@ -129,25 +121,15 @@ impl Archiver {
         archive
     }
 
-    /// Writes this member's recipients into the cluster's state, if it is configured with any. Returns false if the
-    /// cluster version must be raised first.
-    async fn store_recipients(&self) -> bool {
-        let Some(keys) = &self.settings.recipients else { return true };
+    /// Writes this member's recipients into the cluster's state, if it is configured with any.
+    async fn store_recipients(&self) {
+        let Some(keys) = &self.settings.recipients else { return };
         loop {
-            // A rejected write would prove nothing, because a new member has the oldest version until it catches up.
-            let result = match self.member_client.execute(calls::versions()).await {
-                // The first member table comes with the cluster's first version.
-                Ok((version, members)) if version < ClusterVersion::ARCHIVE_RECIPIENTS && !members.is_empty() => {
-                    return false;
-                }
-                Ok(_) => self.member_client.execute(Call::write(Op::SetRecipients(keys.clone()))).await.map(drop),
-                Err(error) => Err(error),
-            };
-            match result {
-                Ok(()) => return true,
+            match self.member_client.execute(Call::write(Op::SetRecipients(keys.clone()))).await {
+                Ok(_) => return,
                 Err(error @ RequestError::TooLarge { .. }) => {
                     tracing::error!(%error, "cannot store --archive-recipient in the cluster's state");
-                    return true;
+                    return;
                 }
                 Err(error) => tracing::debug!(%error, "cannot store the archive's recipients; retrying"),
             }
@@ -301,7 +283,6 @@ const UPLOADS_MAX: usize = 3;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Replaces `REPORT_INTERVAL` while a client may be waiting.
 const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(50);
-const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_INTERVAL: Duration = Duration::from_secs(2);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -33,8 +33,7 @@ pub struct ArchiveStatus {
     /// Whether this is the current cluster at its URL. `None` until the coordinator has read the bucket.
     #[prost(message, optional, tag = "30")]
     pub role: Option<ClusterRole>,
-    /// The public keys in the cluster's state. Empty if there are none. `None` until the first cut, and while the
-    /// cluster version is too old to store them.
+    /// The public keys in the cluster's state. Empty if there are none. `None` until the first cut.
     #[prost(string, optional, tag = "31")]
     pub recipients: Option<String>,
     /// Whether this member is configured with other recipients, which its next start would store.

@@ -15,15 +15,10 @@ use triune_transport::{ClusterId, GroupId};
 
 use super::checksum::{BUFFER_BYTES, Checksum, ReadSeek, TRAILER_BYTES, Verifier};
 use super::error::FileError;
-use crate::error::StateError;
-use crate::format::applied_state::AppliedState;
 use crate::format::snapshot;
 use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, FIRST_GROUP, is_data_group};
 use crate::recovery::restore::{Destination, Origin, RestoreError};
-use crate::state_files::StateFiles;
-use crate::store::RestoredGroup;
 use crate::store::list::StoreList;
-use crate::system::System;
 
 /// Describes a backup file whose checksum matches. Pass that same file to its methods, which block their thread.
 #[derive(Clone, Copy, Debug)]
@@ -54,17 +49,8 @@ impl BackupFile {
     /// As [`Destination::fill`], or if the backup has rows of a store that the destination lacks.
     pub fn restore(&self, file: &mut dyn ReadSeek, destination: Destination<'_>) -> Result<i64, RestoreError> {
         destination.fill(&self.origin(), |files| {
-            let first = files.rows(FIRST_GROUP)?;
-            self.import(file, destination.stores, FIRST_GROUP, &*first)?;
-            let global_groups = System::read(&*first.view()?)?.groups;
-            for group in self.header.all_groups().into_iter().skip(1) {
-                // Each member converts all global groups. Its first start deletes those that are not placed on it.
-                if group.0 < global_groups || destination.scope.has(group) {
-                    self.import(file, destination.stores, group, &*files.rows(group)?)?;
-                }
-            }
-            if global_groups > 1 {
-                convert_global_groups(files)?;
+            for group in self.header.all_groups().into_iter().filter(|group| destination.scope.has(*group)) {
+                self.import(file, destination.stores, group, &*files.rows(group)?)?;
             }
             Ok(())
         })
@@ -135,10 +121,7 @@ pub struct Header {
     pub index: u64,
     /// The [revision](crate::store::Revisioned::revision) at `index`.
     pub revision: i64,
-    /// The number of groups that are numbered from 0. It is 1, unless the cluster has [global groups](crate::store::GlobalGroups),
-    /// or was restored from a backup with those.
-    pub groups: u32,
-    /// The number of data groups from [`FIRST_DATA_GROUP`] on, at most [`DATA_GROUPS_MAX`].
+    /// The number of data groups, at most [`DATA_GROUPS_MAX`].
     pub data_groups: u32,
     /// The cluster's wall-clock time after the views were taken, as Unix time in ms.
     pub taken_ms: u64,
@@ -146,13 +129,14 @@ pub struct Header {
 
 impl Header {
     /// The length of an encoded header.
-    pub const BYTES: usize = 56;
+    pub const BYTES: usize = 52;
     /// The first bytes of a backup of any version.
     pub const MAGIC: &'static [u8] = b"TRIUNEB";
 
     /// Lists the groups in the order of the file.
     pub fn all_groups(self) -> Vec<GroupId> {
-        (0..self.groups).chain(FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + self.data_groups).map(GroupId).collect()
+        let data_groups = (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + self.data_groups).map(GroupId);
+        std::iter::once(FIRST_GROUP).chain(data_groups).collect()
     }
 
     /// Decodes the first bytes of a file.
@@ -177,11 +161,10 @@ impl Header {
             cluster: ClusterId(fields.get_u64_le()),
             index: fields.get_u64_le(),
             revision: fields.get_i64_le(),
-            groups: fields.get_u32_le(),
             data_groups: fields.get_u32_le(),
             taken_ms: fields.get_u64_le(),
         };
-        if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
+        if header.data_groups > DATA_GROUPS_MAX {
             return Err(FileError::Corrupt("its number of groups is invalid"));
         }
         Ok(header)
@@ -196,7 +179,6 @@ impl Header {
             &self.cluster.0.to_le_bytes(),
             &self.index.to_le_bytes(),
             &self.revision.to_le_bytes(),
-            &self.groups.to_le_bytes(),
             &self.data_groups.to_le_bytes(),
             &self.taken_ms.to_le_bytes(),
         ];
@@ -244,16 +226,6 @@ pub(super) fn file_bytes(lengths: &[u64]) -> u64 {
     lengths.iter().sum::<u64>() + framing_bytes as u64
 }
 
-/// Lets the stores convert the imported rows of a cluster with several global groups.
-fn convert_global_groups(files: &StateFiles) -> Result<(), StateError> {
-    let mut groups = Vec::new();
-    for (id, rows) in files.by_group() {
-        let time = AppliedState::read(&*rows.view()?)?.unwrap_or_default().time();
-        groups.push(RestoredGroup { id, rows: rows.clone(), time });
-    }
-    files.stores.convert_global_groups(&groups)
-}
-
 /// Returns the offsets of a group's snapshot in the file.
 fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Range<u64>, FileError> {
     let trailer_at = file.seek(SeekFrom::End(0))?.saturating_sub(TRAILER_BYTES as u64);
@@ -271,9 +243,7 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
     Ok(snapshot)
 }
 
-/// A backup of release 0.3 leaves out the global groups beyond this number.
-const GLOBAL_GROUPS_MAX: u32 = 64;
 const BATCH_BYTES: usize = 16 << 20;
 /// The character after [`Header::MAGIC`]. A file with a lower digit is rejected.
-const VERSION: u8 = b'5';
+const VERSION: u8 = b'6';
 const LENGTH_BYTES: usize = 8;

@@ -159,8 +159,7 @@ impl Backup {
             cluster: ClusterId(self.io.topology().cluster_id),
             index: views::applied_index(first)?,
             revision: self.io.stores().stored_revision(first).map_err(failed)?,
-            groups: 1 + table.data_groups() - table.added_groups(),
-            data_groups: table.added_groups(),
+            data_groups: table.data_groups(),
             taken_ms: self.io.wall_time_ms(),
         })
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use triune_storage::{DiskError, IdentityError, StoreError};
 
-use crate::error::{GlobalGroups, StateError};
+use crate::error::StateError;
 use crate::recovery::archive::ArchiveError;
 
 /// Why a standby cannot continue until the operator acts.
@@ -29,9 +29,6 @@ pub enum StandbyError {
     /// Start the member under this name, or with another directory.
     #[error("the data directory belongs to member {0}: check --name and --data-dir")]
     OtherMember(String),
-    /// Empty the directory, and follow a cluster that was restored from a backup.
-    #[error(transparent)]
-    GlobalGroups(#[from] GlobalGroups),
     /// The archive cannot be decrypted or applied. Transient errors are retried instead.
     #[error(transparent)]
     Archive(#[from] ArchiveError),

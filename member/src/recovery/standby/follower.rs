@@ -168,6 +168,8 @@ impl<'a> Follower<'a> {
         let mut archive = Archive::new(Arc::clone(&standby.settings.bucket), cluster);
         archive.decrypt.clone_from(&standby.settings.decrypt);
         archive.concurrency = Archive::DOWNLOADS_MAX;
+        // A standby writes its record into this directory.
+        archive.check_format()?;
         let now = Instant::now();
         Ok(Self {
             standby,

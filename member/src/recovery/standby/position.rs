@@ -51,7 +51,7 @@ pub(crate) struct Founding {
 }
 
 impl Position {
-    /// Returns `None` also for a file of release 0.3, which has no manifest.
+    /// Returns `None` if the file is missing, empty or corrupt.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, DiskError> {
         let file = match disk.open(STANDBY_FILE, OpenMode::Read) {
             Err(DiskError::NotFound { .. }) => return Ok(None),

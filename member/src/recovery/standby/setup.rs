@@ -14,7 +14,6 @@ use triune_transport::ClusterId;
 use super::error::StandbyError;
 use super::position::Position;
 use super::replica::Directory;
-use crate::error::GlobalGroups;
 use crate::machine::protocols::Protocols;
 use crate::random::random_id;
 use crate::recovery::archive::{Codec, CutKey};
@@ -101,10 +100,7 @@ impl Standby {
     pub fn open(disk: Arc<dyn Disk>, settings: StandbySettings) -> Result<Self, StandbyError> {
         let disk_id = match Identity::load(&*disk)? {
             Some(earlier) if earlier.name != settings.name => return Err(StandbyError::OtherMember(earlier.name)),
-            Some(earlier) => {
-                GlobalGroups::check(earlier.groups)?;
-                earlier.disk
-            }
+            Some(earlier) => earlier.disk,
             None => random_id().map_err(StandbyError::Random)?,
         };
         // This marks the directory before it has an identity, with which it would start as an empty member.
@@ -114,7 +110,6 @@ impl Standby {
         let identity = Identity {
             initial_cluster: list_hash(&settings.initial_cluster),
             protocols: settings.protocols.to_string(),
-            groups: 1,
             stores: settings.stores.ids(),
             format: ClusterVersion::OLDEST.0.into(),
             ..Identity::blank(&settings.name, disk_id)
@@ -169,8 +164,8 @@ impl StandbyStatus {
         self.problems.values().next().map(String::as_str)
     }
 
-    /// Whether the member follows the archive and could serve. The primary's permission is left out, because a standby
-    /// is upgraded before a primary that cannot give it yet.
+    /// Whether the member follows the archive and could serve. The primary's permission is left out, because the standby
+    /// cannot change it.
     pub fn is_healthy(&self) -> bool {
         self.reached.is_some() && self.problems.keys().all(|check| *check == Check::Permission)
     }

@@ -19,9 +19,7 @@ use crate::error::{RequestError, StateError};
 use crate::format::command::{CommandError, Payload};
 use crate::ids::FIRST_GROUP;
 use crate::random::Rng;
-use crate::store::{
-    BackupGuard, Context, Engine, Groups, Op, Operation, Properties, Query, Reply, RestoredGroup, id_of,
-};
+use crate::store::{BackupGuard, Context, Engine, Groups, Op, Operation, Properties, Query, Reply, id_of};
 
 /// The constants of an `Engine`.
 #[derive(Debug)]
@@ -58,7 +56,6 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool;
     fn coordinate(&self, groups: &mut dyn AllGroups);
     fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError>;
-    fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError>;
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)>;
     fn layout_query(&self) -> Option<Query>;
     fn layout_version(&self, reply: Reply) -> Option<u64>;
@@ -131,10 +128,6 @@ impl<E: Engine> Kind for Typed<E> {
         (E::CAPABILITIES.stored_revision)(rows)
     }
 
-    fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
-        (E::CAPABILITIES.convert_global_groups)(groups)
-    }
-
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)> {
         let BackupGuard::Freeze { op, success } = (E::CAPABILITIES.backup_guard)()? else { return None };
         Some((Op::from(op(id, ms)), Reply::of(success)))
@@ -159,7 +152,7 @@ pub(super) fn no_such_store() -> RequestError {
 /// [`Groups`] for any store. The state machine implements it.
 pub(crate) trait AllGroups {
     fn now(&self) -> Nanos;
-    fn added_groups(&self) -> u32;
+    fn data_group_count(&self) -> u32;
     /// The lowest group with a replica here whose number is above `after`.
     fn next_hosted(&self, after: GroupId) -> Option<GroupId>;
     fn stores(&self, group: GroupId) -> Option<&Stores>;
@@ -183,8 +176,8 @@ impl<E: Engine> Groups<E> for GroupsOf<'_, E> {
         self.0.now()
     }
 
-    fn added_groups(&self) -> u32 {
-        self.0.added_groups()
+    fn data_group_count(&self) -> u32 {
+        self.0.data_group_count()
     }
 
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId> {

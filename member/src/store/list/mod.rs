@@ -28,7 +28,7 @@ use crate::format::command::{
 };
 use crate::format::shared::GENERATION_TABLE;
 use crate::random::Rng;
-use crate::store::{Engine, LeaderRequest, Op, Ops, Query, Reply, RestoredGroup};
+use crate::store::{Engine, LeaderRequest, Op, Ops, Query, Reply};
 use crate::users::Principal;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.
@@ -259,14 +259,6 @@ impl StoreList {
     /// Reads the revision from the rows of group 0. It is 0 if no store has one.
     pub(crate) fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
         self.0.iter().map(|kind| kind.stored_revision(rows)).sum()
-    }
-
-    /// See `MultiGroup::convert_global_groups`.
-    pub(crate) fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
-        for kind in self.0.iter() {
-            kind.convert_global_groups(groups)?;
-        }
-        Ok(())
     }
 
     /// Returns the operation and the successful reply of each `BackupGuard::Freeze` in this group.

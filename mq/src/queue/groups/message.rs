@@ -13,7 +13,7 @@ use super::subtransaction::Subtransaction;
 use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
-use crate::sizes::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX};
+use crate::sizes::DATA_GROUPS_MAX;
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored, messages};
 use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription};
 
@@ -179,9 +179,7 @@ impl Wire for Message {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.read::<i8>()? {
             OPEN => Self::Open {
-                layout: read_row(reader, |layout: &GroupLayout| {
-                    (1..=GLOBAL_GROUPS_MAX).contains(&layout.count) && layout.data_count <= DATA_GROUPS_MAX
-                })?,
+                layout: read_row(reader, |layout: &GroupLayout| layout.data_count <= DATA_GROUPS_MAX)?,
                 next_producer_id: reader.read()?,
             },
             PUT_TOPIC => {
@@ -321,7 +319,7 @@ mod tests {
         let batch = Batch::build(&[RawRecord::default()], None);
         let reset = Reset { group_id: "g".into(), starts: [((1, 2), 3)].into(), forgotten: vec![4] };
         let messages = [
-            Message::Open { layout: GroupLayout { index: 1, count: 2, data_count: 3 }, next_producer_id: 4 },
+            Message::Open { layout: GroupLayout { index: 1, data_count: 3 }, next_producer_id: 4 },
             Message::PutTopic(Topic::default()),
             Message::DeleteTopic("t".into()),
             Message::KeepTopics([1].into()),

@@ -23,7 +23,7 @@ pub(crate) mod message;
 pub(crate) mod outbox;
 pub(crate) mod subtransaction;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 
@@ -40,20 +40,15 @@ pub struct GroupLayout {
     /// The number of this group.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// The number of groups that are numbered from 0. It is 1, unless the cluster was restored from a backup with several
-    /// global groups, which have become data groups.
-    #[prost(uint32, tag = "2", default = "1")]
-    pub count: u32,
-    /// The number of data groups that were added. They are numbered from `FIRST_DATA_GROUP` on. If there are any, they get
-    /// the new topics.
-    #[prost(uint32, tag = "4")]
+    /// The number of data groups. They are numbered from `FIRST_DATA_GROUP` on. If there are any, they get the new topics.
+    #[prost(uint32, tag = "2")]
     pub data_count: u32,
 }
 
 impl GroupLayout {
     /// Lists the numbers of all groups.
     pub(crate) fn all(self) -> impl Iterator<Item = u32> {
-        (0..self.count).chain(FIRST_DATA_GROUP..FIRST_DATA_GROUP + self.data_count)
+        std::iter::once(0).chain(FIRST_DATA_GROUP..FIRST_DATA_GROUP + self.data_count)
     }
 
     pub(crate) fn others(self) -> impl Iterator<Item = u32> {
@@ -62,7 +57,7 @@ impl GroupLayout {
 
     /// How many copies of the topic table there are.
     pub(crate) const fn total(self) -> usize {
-        (self.count + self.data_count) as usize
+        1 + self.data_count as usize
     }
 }
 
@@ -73,14 +68,21 @@ impl Queue {
         self.totals.layout.unwrap_or_default()
     }
 
-    /// Raises the number of added data groups, if that is possible now. Call it in group 0.
+    /// Raises the number of data groups, if that is possible now. Call it in group 0.
     ///
     /// Existing topics stay where they are. The first time, the random `seed` selects where producer ids continue. Group 0
     /// does not see the batches of the others, so it could not avoid an id that a producer has brought from another cluster.
     pub fn grow_to(&mut self, data_count: u32, seed: u64) {
-        if self.can_grow_to(data_count) {
-            self.become_first(GroupLayout { data_count, ..self.layout() }, seed);
+        if !self.can_grow_to(data_count) {
+            return;
         }
+        if !self.is_sharded() {
+            // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
+            let first_id = (1 << 40) + (seed >> 17).cast_signed();
+            self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
+        }
+        self.totals.layout = Some(GroupLayout { index: 0, data_count });
+        self.announce_all();
     }
 
     /// Whether the number of data groups can rise to `data_count` now. A new group begins with the oldest topic change
@@ -92,22 +94,6 @@ impl Queue {
     /// Whether the queue knows of other groups.
     pub(crate) const fn is_sharded(&self) -> bool {
         self.totals.layout.is_some()
-    }
-
-    /// Adopts the layout as group 0, and sends it to all groups together with the topics.
-    fn become_first(&mut self, layout: GroupLayout, seed: u64) {
-        if !self.is_sharded() {
-            // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
-            let first_id = (1 << 40) + (seed >> 17).cast_signed();
-            self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
-        }
-        self.totals.layout = Some(layout);
-        self.announce_all();
-    }
-
-    /// Makes sure that this group does not issue a producer id that `other` has issued.
-    pub(crate) fn skip_producer_ids_of(&mut self, other: &Self) {
-        self.totals.next_producer_id = self.totals.next_producer_id.max(other.totals.next_producer_id);
     }
 
     /// Freezes the queue for `span_ms` on behalf of the backup `id`, or ends its freeze if that is 0. Returns false if
@@ -167,15 +153,14 @@ impl Queue {
     /// spread too.
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
         let layout = self.layout();
-        let (base, cycle) =
-            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (0, layout.count) };
+        let cycle = layout.data_count;
         // The setting is -1 unless the topic is pinned to one group.
         match u32::try_from(topic.settings.get(Setting::Group)) {
-            Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
+            Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, cycle: 0 }),
             Ok(_) => Err(QueueError::NoSuchGroup),
             // The queue has only group 0.
-            Err(_) if layout.total() == 1 => Ok(Placement::default()),
-            Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % cycle, cycle, base }),
+            Err(_) if cycle == 0 => Ok(Placement::default()),
+            Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % cycle, cycle }),
         }
     }
 

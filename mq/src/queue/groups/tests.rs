@@ -1,4 +1,4 @@
-//! Three groups whose messages move only when a test says so.
+//! Four groups whose messages move only when a test says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,11 +11,24 @@ use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, RewindCa
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Delivery, RawRecord, Sequence, Settings, TopicChange, consumer_group};
 
-impl Queue {
-    /// Makes this queue group 0 of the groups `0..count`, as after the restore of a backup with global groups.
-    pub(crate) fn shard(&mut self, count: u32, seed: u64) {
-        self.become_first(GroupLayout { count, ..self.layout() }, seed);
-    }
+/// The index of group 0 among the groups of a test. The data groups come before it, so that they have the indexes of
+/// their partitions.
+pub(crate) const FIRST: usize = 3;
+
+/// Returns the number of the group with this index.
+pub(crate) fn number(index: usize) -> u32 {
+    if index == FIRST { 0 } else { FIRST_DATA_GROUP + index as u32 }
+}
+
+/// The inverse of [`number`].
+pub(crate) fn index_of(number: u32) -> usize {
+    number.checked_sub(FIRST_DATA_GROUP).map_or(FIRST, |index| index as usize)
+}
+
+/// Lists each sender with each receiver. Group 0 sends first, because other messages wait for its topics.
+pub(crate) fn links() -> impl Iterator<Item = (usize, usize)> {
+    let pairs = [FIRST, 0, 1, 2].into_iter().flat_map(|from| (0..=FIRST).map(move |to| (from, to)));
+    pairs.filter(|(from, to)| from != to)
 }
 
 struct Replica {
@@ -54,18 +67,18 @@ impl Replica {
 }
 
 struct Cluster {
-    replicas: [Replica; 3],
+    replicas: [Replica; 4],
     delivered: Vec<Delivery>,
 }
 
 impl Cluster {
-    /// Partition n of the topic `t` is in group n. The topic `old` and two producer ids precede the other groups.
+    /// Partition n of the topic `t` is in data group n. The topic `old` and two producer ids precede the other groups.
     fn new() -> Self {
-        let mut cluster = Self { replicas: [(); 3].map(|()| Replica::new()), delivered: Vec::new() };
-        let first = cluster.queue(0);
+        let mut cluster = Self { replicas: [(); 4].map(|()| Replica::new()), delivered: Vec::new() };
+        let first = cluster.queue(FIRST);
         first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
         assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
-        first.shard(3, 0);
+        first.grow_to(3, 0);
         first.create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
@@ -77,25 +90,25 @@ impl Cluster {
 
     fn deliver(&mut self, from: usize, to: usize) {
         while let Some(delivery) =
-            self.replicas[from].queue.delivery_for(to as u32, |it| self.replicas[to].queue.received(it))
+            self.replicas[from].queue.delivery_for(number(to), |it| self.replicas[to].queue.received(it))
         {
             self.replicas[to].receive(&delivery);
             self.delivered.push(delivery);
         }
-        let receipts = self.replicas[from].queue.receipts(|to, it| self.replicas[to as usize].queue.received(it));
+        let receipts = self.replicas[from].queue.receipts(|to, it| self.replicas[index_of(to)].queue.received(it));
         self.replicas[from].step(|all, _| all.queue.trim(&receipts));
     }
 
     /// Delivers everything, and then repeats all deliveries that were ever made.
     fn settle(&mut self) {
-        [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)].into_iter().for_each(|(from, to)| self.deliver(from, to));
-        self.delivered.iter().rev().for_each(|old| self.replicas[old.to as usize].receive(old));
+        links().for_each(|(from, to)| self.deliver(from, to));
+        self.delivered.iter().rev().for_each(|old| self.replicas[index_of(old.to)].receive(old));
         assert!(self.replicas.iter().all(|replica| !replica.queue.has_messages()));
     }
 
     fn act(&mut self, producer: Producer, v2: bool, action: Action) -> Producer {
         let op = Op { transactional_id: "id".into(), producer, v2, action };
-        match self.replicas[0].step(|all, transactions| transactions.apply(all, &op)) {
+        match self.replicas[FIRST].step(|all, transactions| transactions.apply(all, &op)) {
             TransactionReply::Failed(code) => panic!("{code}"),
             TransactionReply::Producer(next) => next,
             _ => producer,
@@ -119,19 +132,19 @@ impl Cluster {
 
     /// Group 0 returns to the state of `earlier`, in a forced recovery.
     fn recover_with(&mut self, mut earlier: Self) {
-        std::mem::swap(&mut self.replicas[0], &mut earlier.replicas[0]);
+        std::mem::swap(&mut self.replicas[FIRST], &mut earlier.replicas[FIRST]);
         self.delivered.clear();
         self.replicas.iter_mut().for_each(|replica| replica.step(recover));
         self.settle();
     }
 
     fn stable_offsets(&self) -> Vec<i64> {
-        let queues = (0..).zip(self.replicas.iter().map(|replica| &replica.queue));
+        let queues = (0..3).zip(self.replicas.iter().map(|replica| &replica.queue));
         queues.map(|(index, queue)| queue.last_stable_offset(queue.topics.partition("t", index).unwrap())).collect()
     }
 
     fn holders(&self, topic: &str) -> Vec<usize> {
-        let holders = |index| (0..3).filter(move |group| self.replicas[*group].queue.check_local(topic, index).is_ok());
+        let holders = |index| (0..4).filter(move |group| self.replicas[*group].queue.check_local(topic, index).is_ok());
         (0..10).flat_map(holders).collect()
     }
 }
@@ -157,8 +170,8 @@ fn restore(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
     rewind(all, transactions, RewindCause::Restore);
 }
 
-fn pinned(name: &str, group: i64) -> NewTopic {
-    NewTopic { settings: Settings::default().pinned(group), ..NewTopic::new(name, 2) }
+fn pinned(name: &str, group: usize) -> NewTopic {
+    NewTopic { settings: Settings::default().pinned(number(group).into()), ..NewTopic::new(name, 2) }
 }
 
 fn plain() -> Batch {
@@ -168,35 +181,36 @@ fn plain() -> Batch {
 #[test]
 fn each_partition_has_one_group_and_stays_there() {
     let mut c = Cluster::new();
-    let first = c.queue(0);
+    let first = c.queue(FIRST);
     first.create_topic(&pinned("pinned", 2), 0).unwrap();
-    assert_eq!(first.create_topic(&pinned("beyond", 3), 0), Err(QueueError::NoSuchGroup));
+    assert_eq!(first.create_topic(&pinned("beyond", 4), 0), Err(QueueError::NoSuchGroup));
     let grow = |name: &str, edit| TopicChange {
         name: name.into(),
         partitions: Some(4),
         edits: vec![edit],
         assignments: Vec::new(),
     };
-    assert_eq!(first.alter_topic(&grow("t", Setting::Group.set("1").unwrap())), Err(QueueError::PlacementFixed));
+    assert_eq!(first.alter_topic(&grow("t", Setting::Group.set("2001").unwrap())), Err(QueueError::PlacementFixed));
     for name in ["old", "t", "pinned"] {
         first.alter_topic(&grow(name, Setting::Group.reset())).unwrap();
     }
     c.settle();
-    assert_eq!(["old", "t", "pinned"].map(|name| c.holders(name)), [[0; 4], [0, 1, 2, 0], [2; 4]]);
-    assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[0].queue.topics())));
-    assert_eq!(c.queue(1).topic("pinned").unwrap().settings.get(Setting::Group), 2);
+    assert_eq!(["old", "t", "pinned"].map(|name| c.holders(name)), [[FIRST; 4], [0, 1, 2, 0], [2; 4]]);
+    assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[FIRST].queue.topics())));
+    assert_eq!(c.queue(1).topic("pinned").unwrap().settings.get(Setting::Group), 2_002);
 }
 
 #[test]
 fn a_deleted_name_is_free_when_all_groups_have_dropped_it() {
     let (mut c, again) = (Cluster::new(), [NewTopic::new("t", 3)]);
     c.queue(1).forward("t", 2, plain()).unwrap();
-    c.queue(0).delete_topic("t").unwrap();
-    c.deliver(0, 1);
-    assert!(c.queue(0).is_deleting(&again) && !c.queue(0).is_deleting(&[pinned("other", 0)]));
-    c.deliver(0, 2);
-    assert!(!c.queue(0).is_deleting(&again) && c.holders("t").is_empty());
-    c.queue(0).create_topic(&again[0], 0).unwrap();
+    c.queue(FIRST).delete_topic("t").unwrap();
+    c.deliver(FIRST, 0);
+    c.deliver(FIRST, 1);
+    assert!(c.queue(FIRST).is_deleting(&again) && !c.queue(FIRST).is_deleting(&[pinned("other", FIRST)]));
+    c.deliver(FIRST, 2);
+    assert!(!c.queue(FIRST).is_deleting(&again) && c.holders("t").is_empty());
+    c.queue(FIRST).create_topic(&again[0], 0).unwrap();
     c.settle();
     assert_eq!(c.stable_offsets(), [0; 3]);
 }
@@ -204,8 +218,7 @@ fn a_deleted_name_is_free_when_all_groups_have_dropped_it() {
 #[test]
 fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_group() {
     let mut c = Cluster::new();
-    let first = c.queue(0);
-    first.grow_to(2, 0);
+    let first = c.queue(FIRST);
     first.delete_topic("t").unwrap();
     first.reannounce(FIRST_DATA_GROUP);
     assert!(first.is_deleting(&[NewTopic::new("t", 3)]));
@@ -214,8 +227,8 @@ fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_group() {
 #[test]
 fn a_message_waits_for_its_topic_and_takes_effect_once() {
     let mut c = Cluster::new();
-    c.queue(0).create_topic(&pinned("new", 2), 0).unwrap();
-    c.deliver(0, 1);
+    c.queue(FIRST).create_topic(&pinned("new", 2), 0).unwrap();
+    c.deliver(FIRST, 1);
     let count = (1..1000).find(|_| c.queue(1).forward("new", 0, plain()).is_ok() && c.queue(1).outbox_is_full());
     c.deliver(1, 2);
     c.settle();
@@ -240,7 +253,8 @@ fn a_group_accepts_batches_only_between_the_join_and_the_marker() {
         assert!(!c.send("other", producer, 1, 0) && !c.send("id", Producer { epoch: 9, ..producer }, 1, 0));
         assert!((0..3).all(|partition| c.send("id", producer, partition, 0)));
         c.act(producer, v2, end.clone());
-        c.deliver(0, 1);
+        c.deliver(FIRST, 0);
+        c.deliver(FIRST, 1);
         assert!(!c.send("id", producer, 1, 1) && c.send("id", producer, 2, 1));
         assert_eq!(c.stable_offsets(), [2, 2, 0]);
         c.settle();
@@ -254,7 +268,7 @@ fn a_group_accepts_batches_only_between_the_join_and_the_marker() {
 #[test]
 fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
     let (mut c, mut ids) = (Cluster::new(), BTreeSet::from([0, 1]));
-    assert!((0..6).all(|_| ids.insert(c.queue(0).init_producer())));
+    assert!((0..6).all(|_| ids.insert(c.queue(FIRST).init_producer())));
     for producer_id in ids.into_iter().rev() {
         let stored = [1, 0].map(|first| {
             let batch = Batch::build(&[RawRecord::default()], Some(Sequence { producer_id, epoch: 0, first }));
@@ -281,7 +295,7 @@ fn a_freeze_has_one_owner_who_learns_whether_it_lasted() {
 
 #[test]
 fn groups_that_have_lost_different_entries_agree_again() {
-    for (loser, commits) in [(0, false), (0, true), (1, false), (1, true)] {
+    for (loser, commits) in [(FIRST, false), (FIRST, true), (1, false), (1, true)] {
         let [mut c, mut earlier] = [(); 2].map(|()| Cluster::new());
         let begin = |c: &mut Cluster| {
             let producer = c.act(Producer::default(), true, Action::Init { timeout_ms: 1 });
@@ -299,14 +313,14 @@ fn groups_that_have_lost_different_entries_agree_again() {
             begin(&mut earlier);
             c.act(producer, true, Action::End { commit: true });
         }
-        c.queue(0).create_topic(&pinned("lost", 1), 0).unwrap();
+        c.queue(FIRST).create_topic(&pinned("lost", 1), 0).unwrap();
         c.settle();
         std::mem::swap(&mut c.replicas[loser], &mut earlier.replicas[loser]);
         c.delivered.clear();
         c.replicas.iter_mut().for_each(|replica| replica.step(recover));
-        c.queue(0).create_topic(&pinned("later", 1), 0).unwrap();
+        c.queue(FIRST).create_topic(&pinned("later", 1), 0).unwrap();
         c.settle();
-        assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[0].queue.topics())));
+        assert!(c.replicas.iter().all(|replica| replica.queue.topics().eq(c.replicas[FIRST].queue.topics())));
         assert_eq!(c.stable_offsets()[1], c.queue(1).offsets("t", 1).unwrap().end);
     }
 }
@@ -314,10 +328,10 @@ fn groups_that_have_lost_different_entries_agree_again() {
 #[test]
 fn a_lost_producer_id_is_not_issued_again() {
     let mut c = Cluster::new();
-    let lost = c.queue(0).init_producer();
+    let lost = c.queue(FIRST).init_producer();
     c.send_first(lost, 1);
     c.recover_with(Cluster::new());
-    let new = c.queue(0).init_producer();
+    let new = c.queue(FIRST).init_producer();
     assert_eq!(c.send_first(new, 1), JUMP + 2, "after a record, the gap and its marker");
 
     let mut alone = Replica::new();
@@ -372,7 +386,7 @@ fn a_restore_fences_every_earlier_producer_of_a_transactional_id() {
     let add = Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0] }]);
     for (id, action) in [("id", add), ("id", init.clone()), ("unknown to the backup", init.clone())] {
         let op = Op { transactional_id: id.into(), producer: old, v2: true, action };
-        let reply = c.replicas[0].step(|all, transactions| transactions.apply(all, &op));
+        let reply = c.replicas[FIRST].step(|all, transactions| transactions.apply(all, &op));
         assert!(matches!(reply, TransactionReply::Failed(_)), "{op:?}: {reply:?}");
     }
     assert!(c.act(Producer::default(), true, init).id >= old.id + JUMP);
@@ -382,7 +396,9 @@ fn a_restore_fences_every_earlier_producer_of_a_transactional_id() {
 fn a_partition_that_is_added_again_after_a_restore_has_a_gap() {
     let mut c = Cluster::new();
     c.replicas.iter_mut().for_each(|replica| replica.step(restore));
-    c.queue(0).alter_topic(&TopicChange { name: "t".into(), partitions: Some(6), ..TopicChange::default() }).unwrap();
+    c.queue(FIRST)
+        .alter_topic(&TopicChange { name: "t".into(), partitions: Some(6), ..TopicChange::default() })
+        .unwrap();
     c.settle();
     for (index, group) in (0..).zip(c.holders("t")) {
         assert_eq!(c.queue(group).offsets("t", index).unwrap().end, JUMP + 1, "partition {index}");
@@ -397,6 +413,6 @@ fn a_producer_id_of_another_cluster_is_not_issued() {
         let (mut c, foreign) = (Cluster::new(), first..first + 6);
         c.send_first(first, 1);
         (first + 1..foreign.end).for_each(|id| _ = c.send_first(id, 2));
-        assert!((0..3).all(|_| !foreign.contains(&c.queue(0).init_producer())));
+        assert!((0..3).all(|_| !foreign.contains(&c.queue(FIRST).init_producer())));
     }
 }

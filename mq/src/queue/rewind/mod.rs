@@ -135,9 +135,7 @@ impl Queue {
         if gap_start < offset {
             let marker = Batch::of_gap(gap_start, timestamp_ms);
             let gap = self.partitions.append_from(id, marker.view(), offset);
-            if self.records_rewinds {
-                self.partitions.record_gap(id, gap);
-            }
+            self.partitions.record_gap(id, gap);
             self.add_to_digest([id.topic, id.index as u64, offset.cast_unsigned()]);
         }
     }

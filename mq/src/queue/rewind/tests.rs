@@ -49,15 +49,6 @@ fn the_first_offset_follows_the_leading_gaps_and_a_fetch_below_it_succeeds() {
 }
 
 #[test]
-fn an_older_cluster_version_records_no_gap() {
-    let mut queue = setup().0;
-    queue.records_rewinds = false;
-    rewind(&mut queue, 0);
-    assert_eq!(queue.offsets("t", 0), Some(0..JUMP + 1));
-    assert!(queue.gaps("t", 0).is_empty());
-}
-
-#[test]
 fn records_can_be_deleted_up_to_an_offset_in_the_gap() {
     let (mut queue, _) = setup();
     append(&mut queue, 0, &[record(1)]);

@@ -1,4 +1,4 @@
-//! Transactions on three groups whose messages move only when a test says so: single rules, then seeded histories.
+//! Transactions on four groups whose messages move only when a test says so: single rules, then seeded histories.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use triune_sim::Rng;
 use triune_storage::{MemStore, StoreBatch};
 
 use super::*;
+use crate::queue::groups::tests::{FIRST, index_of, number};
 use crate::transaction::LocalState;
 use crate::wire::{JoinGroupRequest, JoinGroupRequestProtocol, OffsetFetchRequest};
 use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicChange};
@@ -13,53 +14,54 @@ use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicCha
 const COMMIT_MS: u64 = 1_800_000_000_000;
 
 struct Cluster {
-    queues: [Queue; 3],
-    consumer_groups: [Coordinator; 3],
+    queues: [Queue; 4],
+    consumer_groups: [Coordinator; 4],
 }
 
 impl Cluster {
-    /// Partition n of the topic `t` is in group n.
+    /// Partition n of the topic `t` is in data group n. The topic `u` is in group 0.
     fn new() -> Self {
-        let queues = [(); 3].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
+        let queues = [(); 4].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
         let mut cluster = Self { queues, consumer_groups: Default::default() };
-        cluster.queues[0].shard(3, 0);
-        cluster.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
+        cluster.queues[FIRST].create_topic(&NewTopic::new("u", 3), 0).unwrap();
+        cluster.queues[FIRST].grow_to(3, 0);
+        cluster.queues[FIRST].create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
     }
 
     fn run(&mut self, txn: &Txn) -> Result<Decided, TxnError> {
-        self.queues[0].check_txn(&self.consumer_groups[0], txn, true, 1)?;
-        Ok(self.queues[0].execute_txn(&mut self.consumer_groups[0], txn, true, 1, 0))
+        self.queues[FIRST].check_txn(&self.consumer_groups[FIRST], txn, true, 1)?;
+        Ok(self.queues[FIRST].execute_txn(&mut self.consumer_groups[FIRST], txn, true, 1, 0))
     }
 
     fn commit(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<Decided, TxnError> {
         self.run(&txn(steps))
     }
 
-    /// Commits a record for each timestamp to one partition of `t` at [`COMMIT_MS`], and delivers them.
-    fn commit_with_times(&mut self, partition: i32, times: &[Option<u64>]) {
+    /// Commits a record for each timestamp to one partition at [`COMMIT_MS`], and delivers them.
+    fn commit_with_times(&mut self, topic: &str, partition: i32, times: &[Option<u64>]) {
         let step = |&timestamp_ms: &Option<u64>| {
-            Step::Publish(Publish { partition: Some(partition), timestamp_ms, ..Publish::new("t", "v") })
+            Step::Publish(Publish { partition: Some(partition), timestamp_ms, ..Publish::new(topic, "v") })
         };
         let txn = txn(times.iter().map(step));
-        self.queues[0].check_txn(&self.consumer_groups[0], &txn, true, COMMIT_MS).unwrap();
-        self.queues[0].execute_txn(&mut self.consumer_groups[0], &txn, true, COMMIT_MS, 0);
+        self.queues[FIRST].check_txn(&self.consumer_groups[FIRST], &txn, true, COMMIT_MS).unwrap();
+        self.queues[FIRST].execute_txn(&mut self.consumer_groups[FIRST], &txn, true, COMMIT_MS, 0);
         self.settle();
     }
 
-    fn times(&self, partition: i32) -> Vec<u64> {
-        self.records("t", partition).iter().map(|record| record.timestamp_ms.cast_unsigned()).collect()
+    fn times(&self, topic: &str, partition: i32) -> Vec<u64> {
+        self.records(topic, partition).iter().map(|record| record.timestamp_ms.cast_unsigned()).collect()
     }
 
-    fn set(&mut self, setting: Setting, value: &str) {
+    fn set(&mut self, topic: &str, setting: Setting, value: &str) {
         let edits = vec![setting.set(value).unwrap()];
-        self.queues[0].alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
+        self.queues[FIRST].alter_topic(&TopicChange { name: topic.into(), edits, ..TopicChange::default() }).unwrap();
         self.settle();
     }
 
     fn delivery(&self, to: usize) -> Option<Delivery> {
-        self.queues[0].delivery_for(to as u32, |it| self.queues[to].received(it))
+        self.queues[FIRST].delivery_for(number(to), |it| self.queues[to].received(it))
     }
 
     fn receive(&mut self, to: usize, delivery: &Delivery) {
@@ -74,12 +76,12 @@ impl Cluster {
     }
 
     fn trim(&mut self) {
-        let receipts = self.queues[0].receipts(|to, it| self.queues[to as usize].received(it));
-        self.queues[0].trim(&receipts);
+        let receipts = self.queues[FIRST].receipts(|to, it| self.queues[index_of(to)].received(it));
+        self.queues[FIRST].trim(&receipts);
     }
 
     fn settle(&mut self) {
-        for to in [1, 2] {
+        for to in 0..FIRST {
             while let Some(delivery) = self.delivery(to) {
                 self.receive(to, &delivery);
             }
@@ -88,8 +90,8 @@ impl Cluster {
     }
 
     fn delete_topic(&mut self, name: &str) {
-        if self.queues[0].delete_topic(name).is_ok() {
-            self.consumer_groups[0].topic_deleted(name);
+        if self.queues[FIRST].delete_topic(name).is_ok() {
+            self.consumer_groups[FIRST].topic_deleted(name);
         }
     }
 
@@ -103,19 +105,19 @@ impl Cluster {
     /// Returns `None` while a subtransaction is in flight.
     fn offsets(&self, mut decided: Decided) -> Option<Vec<Option<i64>>> {
         while let Some((group, position)) = decided.awaited() {
-            decided.arrived(&self.queues[group as usize].arrival(position)?);
+            decided.arrived(&self.queues[index_of(group)].arrival(position)?);
         }
         Some(decided.records.iter().map(|record| record.offset).collect())
     }
 
     fn batches(&self, topic: &str, partition: i32) -> Vec<Batch> {
-        let Some(group) = self.queues[0].group_of(topic, partition) else { return Vec::new() };
+        let Some(group) = self.queues[FIRST].group_of(topic, partition) else { return Vec::new() };
         let mut batches: Vec<Batch> = Vec::new();
         loop {
             let offset = batches.last().map_or(0, Batch::end_offset);
             let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: usize::MAX }];
             let fetch = Fetch { partitions, bytes_max: usize::MAX, ..Fetch::default() };
-            let fetched = self.queues[group as usize].fetch(&fetch).finish().remove(0).unwrap();
+            let fetched = self.queues[index_of(group)].fetch(&fetch).finish().remove(0).unwrap();
             if offset == fetched.high_watermark {
                 return batches;
             }
@@ -130,7 +132,7 @@ impl Cluster {
     /// Lists a consumer group's offsets by topic and partition.
     fn committed(&self, consumer_group: &str) -> BTreeMap<(String, i32), i64> {
         let request = OffsetFetchRequest { group_id: consumer_group.into(), topics: None, ..Default::default() };
-        let reply = self.consumer_groups[0].read(consumer_group::Query::Offsets(request));
+        let reply = self.consumer_groups[FIRST].read(consumer_group::Query::Offsets(request));
         let consumer_group::ConsumerGroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
         let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
         all.map(|(name, one)| ((name.clone(), one.partition_index), one.committed_offset)).collect()
@@ -167,7 +169,7 @@ fn headers_and_tombstones_reach_every_group() {
 fn records_share_a_batch_as_far_as_the_topic_allows() {
     let mut c = Cluster::new();
     let edits = vec![Setting::MaxMessageBytes.set("10000").unwrap()];
-    c.queues[0].alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
+    c.queues[FIRST].alter_topic(&TopicChange { name: "t".into(), edits, ..TopicChange::default() }).unwrap();
     let decided = c.commit((0..6_000).map(|n| record("t", n % 2))).unwrap();
     c.settle();
     assert!(c.offsets(decided).unwrap().into_iter().eq((0..6_000).map(|n| Some(n / 2))));
@@ -180,29 +182,29 @@ fn records_share_a_batch_as_far_as_the_topic_allows() {
 #[test]
 fn each_record_keeps_a_past_timestamp_and_otherwise_gets_the_time_of_the_commit() {
     let mut c = Cluster::new();
-    c.set(Setting::TimestampBeforeMaxMs, "1000");
-    for partition in 0..3 {
-        c.commit_with_times(partition, &[Some(500), None, Some(0), Some(COMMIT_MS + 1), Some(u64::MAX)]);
-        assert_eq!(c.times(partition), [500, COMMIT_MS, 0, COMMIT_MS, COMMIT_MS]);
+    for (topic, partition) in [("u", 0), ("t", 1), ("t", 2)] {
+        c.set(topic, Setting::TimestampBeforeMaxMs, "1000");
+        c.commit_with_times(topic, partition, &[Some(500), None, Some(0), Some(COMMIT_MS + 1), Some(u64::MAX)]);
+        assert_eq!(c.times(topic, partition), [500, COMMIT_MS, 0, COMMIT_MS, COMMIT_MS]);
     }
 }
 
 #[test]
 fn log_append_time_replaces_the_timestamps_of_a_transaction() {
     let mut c = Cluster::new();
-    c.set(Setting::TimestampType, "LogAppendTime");
-    c.commit_with_times(0, &[Some(500), Some(600)]);
-    assert_eq!(c.times(0), [COMMIT_MS; 2]);
+    c.set("u", Setting::TimestampType, "LogAppendTime");
+    c.commit_with_times("u", 0, &[Some(500), Some(600)]);
+    assert_eq!(c.times("u", 0), [COMMIT_MS; 2]);
 }
 
 #[test]
 fn a_batch_with_distant_timestamps_stays_within_the_limit_of_its_topic() {
     let mut c = Cluster::new();
-    c.set(Setting::MaxMessageBytes, "10000");
+    c.set("u", Setting::MaxMessageBytes, "10000");
     // Each record after the first has a timestamp delta of six bytes.
     let times = Vec::from_iter((0..2_000).map(|n| (n == 0).then_some(0)));
-    c.commit_with_times(0, &times);
-    assert!(c.batches("t", 0).iter().all(|it| it.bytes().len() <= 10_000 && Batch::parse(it.bytes().clone()).is_ok()));
+    c.commit_with_times("u", 0, &times);
+    assert!(c.batches("u", 0).iter().all(|it| it.bytes().len() <= 10_000 && Batch::parse(it.bytes().clone()).is_ok()));
 }
 
 #[test]
@@ -216,7 +218,7 @@ fn an_offset_is_committed_while_its_group_has_members() {
         protocols: vec![JoinGroupRequestProtocol { name: "range".into(), ..Default::default() }],
         ..Default::default()
     };
-    let consumer_groups = &mut c.consumer_groups[0];
+    let consumer_groups = &mut c.consumer_groups[FIRST];
     let join = consumer_group::Op::Join(consumer_group::Join { request, ..Default::default() });
     consumer_groups.apply(consumer_group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
     let members = |consumer_groups: &Coordinator| consumer_groups.read(consumer_group::Query::Describe(name.clone()));
@@ -228,7 +230,7 @@ fn an_offset_is_committed_while_its_group_has_members() {
     [9, 4].into_iter().for_each(|to| _ = c.commit([offset(&name, 2, to)]).unwrap());
     c.settle();
     assert_eq!(c.committed(&name), [(("t".into(), 2), 4)].into());
-    assert_eq!(members(&c.consumer_groups[0]), before);
+    assert_eq!(members(&c.consumer_groups[FIRST]), before);
 }
 
 #[test]
@@ -249,7 +251,7 @@ fn a_full_outbox_rejects_only_what_it_would_have_to_carry() {
     for step in [record("new", 0), Publish::new("t", "v").into()] {
         assert_eq!(c.commit([step]), Err(TxnError::OutboxFull));
     }
-    c.commit([record("t", 0), offset("g", 1, 0)]).unwrap();
+    c.commit([record("u", 0), offset("g", 1, 0)]).unwrap();
     c.settle();
     c.commit([record("t", 1)]).unwrap();
 }
@@ -257,9 +259,9 @@ fn a_full_outbox_rejects_only_what_it_would_have_to_carry() {
 #[test]
 fn a_backup_holds_back_offsets_but_not_records() {
     let mut c = Cluster::new();
-    c.queues[0].freeze(1, 10, 0);
+    c.queues[FIRST].freeze(1, 10, 0);
     assert_eq!(c.commit([offset("g", 0, 0)]), Err(TxnError::Paused));
-    c.commit([record("t", 0), record("t", 1)]).unwrap();
+    c.commit([record("u", 0), record("t", 1)]).unwrap();
 }
 
 #[test]
@@ -268,7 +270,7 @@ fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
     let decided = c.commit([record("t", 1), offset("g", 0, 7)]).unwrap();
     c.delete_topic("t");
     assert_eq!(c.commit([record("t", 1)]), Err(TxnError::Paused));
-    c.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
+    c.queues[FIRST].create_topic(&NewTopic::new("t", 3), 0).unwrap();
     c.settle();
     assert_eq!((c.offsets(decided), c.records("t", 1), c.committed("g")), (Some(vec![None]), vec![], [].into()));
 }
@@ -277,7 +279,7 @@ fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
 fn at_the_limit_only_existing_offsets_can_be_committed() {
     let mut c = Cluster::new();
     c.commit([offset("g", 0, 1)]).unwrap();
-    let rows = &mut c.consumer_groups[0].rows;
+    let rows = &mut c.consumer_groups[FIRST].rows;
     rows.limits = SharedLimits { offset_bytes: rows.offsets.total(), ..Default::default() };
     assert_eq!(c.commit([offset("g", 1, 1)]), Err(TxnError::TooManyOffsets { consumer_group: "g".into() }));
     c.commit([offset("g", 0, 2)]).unwrap();
@@ -294,7 +296,7 @@ fn every_step_takes_effect_once_and_in_order() {
         let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
         let (mut deliveries, mut replies) = (Vec::new(), Vec::new());
         for now in 0..200 {
-            let (to, topic) = (rng.range(1, 3).min(2) as usize, ["t", "u"][rng.below(2) as usize]);
+            let (to, topic) = (rng.below(3) as usize, ["t", "u"][rng.below(2) as usize]);
             match rng.below(40) {
                 0..16 => {
                     let mut steps: Vec<Step> = Vec::new();
@@ -328,7 +330,7 @@ fn every_step_takes_effect_once_and_in_order() {
                     late.into_iter().for_each(|(to, delivery)| c.receive(*to, delivery));
                 }
                 36 | 37 => c.trim(),
-                38 => c.restart(rng.below(3) as usize),
+                38 => c.restart(rng.below(4) as usize),
                 _ => {
                     c.delete_topic(topic);
                     values.retain(|(name, _), _| name != topic);

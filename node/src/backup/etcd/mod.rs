@@ -14,7 +14,6 @@ use bytes::{Buf as _, Bytes};
 use prost::Message;
 use triune_kv::internal::mvcc::{LeaseRow, MetaRow, Revision, etcd_rows};
 use triune_kv::internal::store::TABLES;
-use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 use triune_member::users::Accounts;
 use triune_storage::{OrderedStore, StoreView, Table};
@@ -75,9 +74,6 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
             file.put(key, &[&revision.to_be_bytes()[..], b"_", &[0; 8]].concat())?;
         }
     }
-    if has_short_revisions(view)? {
-        file.put(SHORT_REVISIONS, &[1])?;
-    }
     file.end_bucket(META)?;
 
     auth::write_buckets(&Accounts::read(view)?, &mut file)?;
@@ -97,8 +93,6 @@ pub(crate) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Resul
     let mut rows = Importer::new(store);
     let mut accounts = auth::Import::default();
     let mut metadata = MetaRow { applied: IMPORT_INDEX, ..MetaRow::BLANK };
-    // Release 0.3.0 wrote neither of the keys that clear this.
-    let mut has_long_revisions = true;
     for (name, bucket) in buckets {
         let name = String::from_utf8_lossy(&name);
         reader.scan(bucket, &mut |key, value| match &*name {
@@ -112,15 +106,8 @@ pub(crate) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Resul
                 metadata.compacted = metadata.compacted.max(leading_number(&value)?);
                 Ok(())
             }
-            META if key == CONSISTENT_INDEX || key == SHORT_REVISIONS => {
-                has_long_revisions = false;
-                Ok(())
-            }
             _ => accounts.add(&name, &key, &value),
         })?;
-    }
-    if has_long_revisions {
-        keep_long_revisions(store)?;
     }
     // etcd does not store its revision, and a compaction may have removed the last change.
     metadata.revision = metadata.revision.max(metadata.compacted);
@@ -169,7 +156,3 @@ const LEASE: &str = "lease";
 const META: &str = "meta";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
-/// Only etcd writes this key.
-const CONSISTENT_INDEX: &[u8] = b"consistent_index";
-/// Only Triune writes this key, and etcd ignores it.
-const SHORT_REVISIONS: &[u8] = b"triuneShortRevisions";

@@ -80,6 +80,7 @@ fn make_current(url: &ArchiveUrl, cluster: ClusterId) -> anyhow::Result<()> {
     let mut succession = Succession::read(&store).with_context(|| format!("cannot use {url}"))?;
     let archive = Archive::new(store, cluster);
     let name = archive.directory();
+    archive.check_format()?;
     ensure!(archive.end()?.is_none(), "nothing was changed, because a standby has taken over from {name}");
     ensure!(
         !Catalog::read(&archive)?.checked_spans(&archive)?.is_empty(),

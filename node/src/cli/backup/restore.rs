@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::{Succession, Timeline, WallTime};
+use triune_member::recovery::check_format;
 use triune_member::recovery::restore::Destination;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::initial_placement::{RestoreScope, Share};
@@ -90,6 +91,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
 /// A standby is a restore that does not end, so it needs the same: a directory with at most an unfinished restore.
 fn is_empty(dir: &Path) -> anyhow::Result<bool> {
+    check_format(dir).with_context(|| format!("data directory {}", dir.display()))?;
     Ok(Standby::is_needed(&FileDisk::open(dir)?)?)
 }
 

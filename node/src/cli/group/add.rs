@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use triune_console::{Groups, MemberLoad};
-use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, FIRST_DATA_GROUP, MEMBERS_MAX};
+use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
 
 use super::follow::follow;
 use crate::admin::api::types::{GrowGroups, path};
@@ -38,8 +38,7 @@ pub(super) async fn run(Options { count, members, dry_run, target }: Options) ->
 
     let before = groups.data().count() as u32;
     let members = members.unwrap_or(GrowGroups::MEMBERS_DEFAULT.max(groups.members.len() as u32));
-    let former = former_global_groups(&groups);
-    let enough = (former + GrowGroups::enough_for(members)).min(DATA_GROUPS_MAX);
+    let enough = GrowGroups::enough_for(members).min(DATA_GROUPS_MAX);
     let total = count.map_or(enough.max(before), |count| count.saturating_add(before));
     ensure!(total <= DATA_GROUPS_MAX, "a cluster has at most {DATA_GROUPS_MAX} data groups, and this one has {before}");
 
@@ -55,13 +54,7 @@ pub(super) async fn run(Options { count, members, dry_run, target }: Options) ->
         return Ok("Nothing was changed.".to_owned());
     }
     grow(&mut admin, groups, total).await?;
-    Ok(format!("New topics use {} data groups.", total - former))
-}
-
-/// Counts the data groups that were the global groups of a backup of release 0.3. They get no new topics once a group is
-/// added.
-fn former_global_groups(groups: &Groups) -> u32 {
-    groups.data().filter(|group| group.group < FIRST_DATA_GROUP.0).count() as u32
+    Ok(format!("New topics use {total} data groups."))
 }
 
 /// Adds data groups until there are `total`, and returns when new topics use them.
@@ -76,8 +69,6 @@ pub(in crate::cli) async fn grow(admin: &mut AdminClient, mut groups: Groups, to
 /// Explains what having `total` data groups will change.
 fn plan(groups: &Groups, total: u32) -> String {
     let before = groups.data().count();
-    let added = total - former_global_groups(groups);
-    let takers = if added == total { "them".to_owned() } else { format!("the {added} from {} on", FIRST_DATA_GROUP.0) };
     let total = total as usize;
     let members = groups.members.iter().filter(|it| it.is_started && !it.is_leaving).count().max(1);
     let voters = DATA_VOTERS.min(members);
@@ -86,7 +77,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     let mut lines = vec![
         format!("The cluster grows from {before} to {total} data groups. This cannot be undone."),
         format!(
-            "New topics are spread over {takers}. Each group is stored on {voters} of the {members} members, so a \
+            "New topics are spread over them. Each group is stored on {voters} of the {members} members, so a \
              member holds about {}.",
             (total * voters).div_ceil(members)
         ),
@@ -128,13 +119,6 @@ fn zone_warning(members: &[MemberLoad]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_plan_says_that_former_global_groups_get_no_new_topics() {
-        let group = |group| triune_console::Group { group, is_data: group > 0, ..Default::default() };
-        let groups = Groups { groups: (0..8).map(group).collect(), ..Groups::default() };
-        assert!(plan(&groups, 8).contains("spread over the 1 from 2000 on"));
-    }
 
     #[test]
     fn only_three_zones_on_all_members_cause_no_warning() {

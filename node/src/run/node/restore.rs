@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, ensure};
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::WallTime;
+use triune_member::recovery::check_format;
 use triune_member::recovery::restore::Destination;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::initial_placement::{RestoreScope, Share};
@@ -70,6 +71,7 @@ impl Restore {
     pub(super) fn run(&self, plan: &Plan) -> anyhow::Result<()> {
         let Plan { config, member, stores, .. } = plan;
         let dir = member.data_dir.as_path();
+        check_format(dir).with_context(|| format!("data directory {}", dir.display()))?;
         // A standby needs the same as a restore: a directory with at most an unfinished restore.
         if self.is_only_if_empty && !Standby::is_needed(&FileDisk::open(dir)?)? {
             return Ok(());

@@ -87,7 +87,7 @@ impl Overview<'_> {
         }
         // The groups that exist count as load, but stay where they are.
         let old = self.data.iter().map(|group| Group { is_moving: true, ..group.clone() });
-        let first = FIRST_DATA_GROUP.0 + self.table.added_groups();
+        let first = FIRST_DATA_GROUP.0 + self.table.data_groups();
         let new = (first..first + total.saturating_sub(existing)).map(|n| Group { id: GroupId(n), ..Group::default() });
         let groups: Vec<_> = old.chain(new).collect();
         let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced();

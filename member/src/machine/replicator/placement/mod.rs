@@ -208,7 +208,7 @@ impl Replicator {
         let Some(slot) = self.slots.get(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
         let mut ranked = Vec::from_iter(row.target());
-        ranked.sort_by_key(|disk| self.peers.placement_penalty(self.availability_of(*disk)));
+        ranked.sort_by_key(|disk| self.availability_of(*disk).priority_penalty);
         let prefers_another = ranked.first() != Some(&self.node);
 
         // A leader that stays yields only to the members that rank before it. At a shutdown, any voter will do.

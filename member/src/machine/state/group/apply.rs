@@ -199,12 +199,6 @@ impl Group {
         self.local.require(version)?;
         if self.id == FIRST_GROUP {
             tracing::info!(%version, "cluster version set");
-            // A restored cluster has no members either, but it has the version of its backup.
-            let is_new_cluster = self.applied.version == ClusterVersion::OLDEST
-                && self.stores.get::<SystemStore>().is_some_and(|system| system.tables.members.is_empty());
-            if is_new_cluster && version >= ClusterVersion::REWIND_GAPS {
-                self.applied.has_short_revisions = true;
-            }
         }
         self.applied.version = version;
         self.notice(Notice::ClusterVersion(version));

@@ -58,10 +58,7 @@ impl Group {
         self.advance_time(envelope);
         let now = self.applied.time();
         let PendingRewind { is_exact, is_promotion, is_forced } = pending;
-        let mut jump = (!is_exact).then(|| Jump::new(last, now));
-        if self.applied.has_short_revisions {
-            jump = jump.map(Jump::with_short_revisions);
-        }
+        let jump = (!is_exact).then(|| Jump::new(last, now));
         if !is_exact && is_behind(last, now) {
             tracing::warn!(
                 group = %self.id,

@@ -11,7 +11,6 @@ use crate::format::cut::Fence;
 use crate::recovery::archive::error::{ArchiveError, WallTime};
 use crate::recovery::archive::manifest::Manifest;
 use crate::recovery::archive::objects::Archive;
-use crate::version::ClusterVersion;
 
 /// One run of the command. Its methods block.
 #[derive(Clone, Copy)]
@@ -148,8 +147,7 @@ impl Promotion<'_> {
         let primary = self.read(Archive::primary)?;
         let mut records = self.read(Archive::standbys)?;
         let standby = self.choose_standby(&records).ok();
-        // A record of release 0.3 has neither members nor settings.
-        records.retain(|record| Some(record.standby) == standby && !record.members.is_empty());
+        records.retain(|record| Some(record.standby) == standby);
         for (name, cause) in quorum::failing_members(&records) {
             warnings.push(format!("{name} may not serve, so the new cluster would survive fewer failures: {cause}"));
         }
@@ -214,7 +212,7 @@ impl Promotion<'_> {
             let last = self.last_manifest()?;
             // After its final cut, nothing depends on the primary any more.
             if !last.is_final(attempt) {
-                self.check_primary(roll_call, &last)?;
+                self.check_primary(roll_call)?;
             }
             quorum::check(&self.records_of(candidate)?, &last, &|record| self.obstacle(candidate, record))
         })?;
@@ -250,7 +248,7 @@ impl Promotion<'_> {
         Ok(())
     }
 
-    fn check_primary(&self, roll_call: u64, last: &Manifest) -> Result<(), ArchiveError> {
+    fn check_primary(&self, roll_call: u64) -> Result<(), ArchiveError> {
         let primary = self.archive.primary()?;
         match (self.mode, primary.refusal()) {
             (PromotionMode::Forced, _) | (PromotionMode::Failover, None) => Ok(()),
@@ -260,9 +258,7 @@ impl Promotion<'_> {
             (PromotionMode::Switchover, Some(refusal)) => Err(unavailable(refusal)),
             (PromotionMode::Switchover, None) => {
                 require(primary.roll_call >= roll_call, PRIMARY_SILENT)?;
-                require(primary.is_archiving, "the primary's archive fails or has a gap; see `triune status`")?;
-                let can_pause = last.version >= u32::from(ClusterVersion::SWITCHOVER.0);
-                require(can_pause, "the primary's cluster version is too old; see `triune upgrade`")
+                require(primary.is_archiving, "the primary's archive fails or has a gap; see `triune status`")
             }
         }
     }

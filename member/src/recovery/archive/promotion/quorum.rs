@@ -17,8 +17,8 @@ pub(super) fn check(
     cut: &Manifest,
     obstacle: &dyn Fn(&StandbyRecord) -> Option<String>,
 ) -> Result<Vec<ListedMember>, ArchiveError> {
-    // The records of one standby list the same names, except that those of release 0.3 list none.
-    let mut members = records.iter().map(|record| record.members.clone()).max_by_key(Vec::len).unwrap_or_default();
+    // The records of one standby list the same names.
+    let mut members = records.first().map(|record| record.members.clone()).unwrap_or_default();
     let mut reasons = Vec::new();
     for member in &mut members {
         let record = records.iter().find(|record| record.member == member.name);

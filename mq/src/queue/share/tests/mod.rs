@@ -10,6 +10,7 @@ use triune_storage::{MemStore, OrderedStore, StoreBatch};
 
 use super::AcknowledgeType::*;
 use super::*;
+use crate::queue::groups::tests::{FIRST, index_of, links, number};
 use crate::transaction::{Coordinator, LocalState};
 use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
 
 const LOCK_MS: u64 = 30_000;
 
-/// Three groups. Partition n of the topic `t` is in group n, and the group `g` is in group 0.
+/// Four groups. Partition n of the topic `t` is in data group n, and the share group `g` is in group 0.
 struct Cluster {
     queues: Vec<Queue>,
     stores: Vec<Arc<dyn OrderedStore>>,
@@ -30,12 +31,12 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let stores: Vec<Arc<dyn OrderedStore>> = (0..3).map(|_| Arc::new(MemStore::new()) as _).collect();
+        let stores: Vec<Arc<dyn OrderedStore>> = (0..=FIRST).map(|_| Arc::new(MemStore::new()) as _).collect();
         let mut queues: Vec<_> = stores.iter().map(|store| Queue::load(store.clone()).unwrap()).collect();
-        queues[0].shard(3, 0);
-        let topic_id = u128::from_be_bytes(queues[0].create_topic(&NewTopic::new("t", 3), 1).unwrap().id);
+        queues[FIRST].grow_to(3, 0);
+        let topic_id = u128::from_be_bytes(queues[FIRST].create_topic(&NewTopic::new("t", 3), 1).unwrap().id);
         let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
-        queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
+        queues[FIRST].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
         let rules = GroupSettings::default().rules();
         let rules = Rules { dead_letter_topic: "dead".into(), copies_records: true, deliveries_max: 2, ..rules };
         let mut cluster = Self { queues, stores, topic_id, rules, now_ms: 1 };
@@ -50,7 +51,11 @@ impl Cluster {
     }
 
     fn code(&mut self, op: Op) -> ErrorCode {
-        let ShareReply::Code(code) = self.apply(0, &op) else { panic!("{op:?}") };
+        self.code_in(FIRST, op)
+    }
+
+    fn code_in(&mut self, group: usize, op: Op) -> ErrorCode {
+        let ShareReply::Code(code) = self.apply(group, &op) else { panic!("{op:?}") };
         self.deliver_all();
         code
     }
@@ -72,23 +77,23 @@ impl Cluster {
     /// Each delivery arrives twice.
     fn deliver(&mut self, from: usize, to: usize) {
         while let Some(delivery) =
-            self.queues[from].delivery_for(to as u32, |it| self.queues[to].received(it)).filter(|_| from != to)
+            self.queues[from].delivery_for(number(to), |it| self.queues[to].received(it)).filter(|_| from != to)
         {
             let consumer_groups = &mut consumer_group::Coordinator::default();
             let all = &mut LocalState { queue: &mut self.queues[to], consumer_groups, stamp_ms: self.now_ms };
             (0..2).for_each(|_| drop(delivery.apply(all, &mut Coordinator::default())));
         }
-        let receipts = self.queues[from].receipts(|to, it| self.queues[to as usize].received(it));
+        let receipts = self.queues[from].receipts(|to, it| self.queues[index_of(to)].received(it));
         self.queues[from].trim(&receipts);
     }
 
     fn deliver_all(&mut self) {
-        (0..9).for_each(|pair| self.deliver(pair / 3, pair % 3));
+        links().for_each(|(from, to)| self.deliver(from, to));
     }
 
     fn set(&mut self, topic: &str, settings: &[(Setting, &str)]) {
         let edits = settings.iter().map(|(setting, text)| setting.set(text).unwrap()).collect();
-        self.queues[0].alter_topic(&TopicChange { name: topic.into(), edits, ..TopicChange::default() }).unwrap();
+        self.queues[FIRST].alter_topic(&TopicChange { name: topic.into(), edits, ..TopicChange::default() }).unwrap();
         self.deliver_all();
     }
 
@@ -206,7 +211,7 @@ impl Cluster {
         let (group_id, member_id) = ("g".into(), "a".into());
         let request =
             ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, rack_id: None, subscribed_topic_names };
-        match self.apply(0, &Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
+        match self.apply(FIRST, &Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
             ShareReply::Heartbeat(response) => Ok(response),
             ShareReply::Code(code) => Err(code),
             other => panic!("{other:?}"),
@@ -397,11 +402,11 @@ fn members_follow_their_topics_and_expire() {
     assert_eq!(all.heartbeat(1), Err(ErrorCode::UNKNOWN_MEMBER_ID));
     let first = all.heartbeat(0).unwrap();
     assert_eq!((count(&first), count(&all.heartbeat(first.member_epoch).unwrap())), (Some(1), None));
-    all.queues[0].create_topic(&NewTopic::new("later", 1), 3).unwrap();
+    all.queues[FIRST].create_topic(&NewTopic::new("later", 1), 3).unwrap();
     let [lost, second] = [(); 2].map(|()| all.heartbeat(first.member_epoch).unwrap());
     assert!(lost == second && count(&second) == Some(2) && second.member_epoch > first.member_epoch);
     assert_eq!(all.heartbeat(second.member_epoch + 1), Err(ErrorCode::FENCED_MEMBER_EPOCH));
-    all.restart(0);
+    all.restart(FIRST);
     assert_eq!([all.reset(Reset::default()), all.code(Op::Delete("g".into()))], [ErrorCode::NON_EMPTY_GROUP; 2]);
     all.now_ms += 45_000;
     assert_eq!(all.heartbeat(second.member_epoch), Err(ErrorCode::UNKNOWN_MEMBER_ID));
@@ -415,11 +420,14 @@ fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_group() {
         match way {
             0 => assert_eq!(all.reset(Reset { forgotten: vec![all.topic_id], ..Reset::default() }), ErrorCode::NONE),
             1 => assert_eq!(all.code(Op::Delete("g".into())), ErrorCode::NONE),
-            _ => drop(all.queues[0].delete_topic("t")),
+            _ => drop(all.queues[FIRST].delete_topic("t")),
         }
         all.deliver_all();
-        (0..3).for_each(|group| all.restart(group));
-        assert_eq!([0, 1, 2].map(|group| all.queues[group].shares.digest() != 0), [way != 1, false, false]);
+        (0..=FIRST).for_each(|group| all.restart(group));
+        assert_eq!(
+            [FIRST, 0, 1, 2].map(|group| all.queues[group].shares.digest() != 0),
+            [way != 1, false, false, false]
+        );
     }
 }
 
@@ -427,8 +435,9 @@ fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_group() {
 fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
     let all = &mut Cluster::new();
     all.produce(0, 3);
-    let settings = Settings::default().with(&[Setting::Group.set("0").unwrap()]);
-    let wide = all.queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
+    let settings = Settings::default().with(&[Setting::Group.set("2000").unwrap()]);
+    let wide = all.queues[FIRST].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
+    all.deliver_all();
     let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![RawRecord::default(); 10_000], None));
     let start =
         |share_group: &str, index| Op::Start(Start { group_id: share_group.into(), starts: [((id, index), 0)].into() });
@@ -437,12 +446,12 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
         let ranges = vec![OffsetRange { offsets: 0..10_000, has_records: true }];
         let (acquisitions, rules) = (vec![Acquisition { partition: (id, partition), ranges }], all.rules.clone());
         let rules = Rules { window_max: 10_000, ..rules };
-        let code = all.code(start("g", partition));
+        let code = all.code_in(0, start("g", partition));
         all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, acquisitions, ..Acquire::default() }));
         code
     });
     assert_eq!(codes.collect::<Vec<_>>()[52..54], [ErrorCode::NONE, ErrorCode::POLICY_VIOLATION]);
-    assert_eq!((all.poll("a", 9), all.code(start("other", 0))), (firsts(0..1), ErrorCode::NONE));
+    assert_eq!((all.poll("a", 9), all.code_in(0, start("other", 0))), (firsts(0..1), ErrorCode::NONE));
 }
 
 #[test]

@@ -7,12 +7,11 @@
 //!
 //! # Concepts
 //!
-//! Hash slots are assigned to groups, and each database has a [`Class`]. The durable class is replicated through the
-//! group's log. The memory class exists only on the group's leader, its **owner**, which serves it under a lease. The
-//! owner also runs scripts and relays pub/sub messages.
+//! Hash slots are assigned to groups, and every key is replicated through its group's log. The group's leader also runs
+//! scripts and relays pub/sub messages.
 //!
 //! A connection stays on the member that accepted it. That member sends a `Batch` of commands either to the log, or as
-//! a **job** to the owner, over a reliable, ordered **link**. An error reply means that a command did not run. If the
+//! a **job** to the leader, over a reliable, ordered **link**. An error reply means that a command did not run. If the
 //! outcome of a write is unknown (in doubt), the connection is closed instead.
 //!
 //! The server is a pure state machine. Its shell, `service` or the simulator, does the I/O.
@@ -24,10 +23,10 @@
 //! | directory | contents |
 //! |---|---|
 //! | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values and RDB |
-//! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
+//! | `store/` | a keyspace that is driven by a log, and its transactions |
 //! | `messages/` | the types that the directories below exchange, within a member and between members |
 //! | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
-//! | `leader/` | what a group's leader serves outside the log: memory databases, pub/sub, script scheduling |
+//! | `leader/` | what a group's leader serves outside the log: pub/sub, script scheduling, slot migration |
 //! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
 //! | `client/` | the typed client |
 //! | `migrate/` | import from Redis or Valkey, and export |
@@ -46,11 +45,9 @@
 //! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` is at most
 //!   3, and `OBJECT IDLETIME` can be 8 seconds too low.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
-//! - `SETRANGE`, `SETBIT` and `APPEND` fail with OOM if the string alone would exceed both `maxmemory` and 1 MiB.
 //! - The result of `SORT` is at most 512 MiB.
-//! - In a durable database a string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
+//! - A string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
 //!   commands that add data fail with OOM.
-//! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 //! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
 //! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
 //! - Trimming a stream with `~` may keep a different number of entries. Unless it stops at its `LIMIT`, those beyond the
@@ -91,23 +88,17 @@ pub use api::config;
 pub use api::service;
 #[doc(inline)]
 pub use api::service::Port;
-pub use client::{Cache, Client, add, add_with_source, listen, listen_on};
+pub use client::{Cache, Client, add, listen, listen_on};
 pub use messages::Mode;
-#[doc(hidden)]
-pub use messages::{Load, SourceEvent, SourceValue};
-pub use model::bindings::Bindings;
-pub use model::classes::{Class, Classes, DATABASES};
 pub(crate) use model::command::Call;
 #[doc(hidden)]
 pub use model::command::{Command, Flags};
+pub use model::databases::DATABASES;
 #[doc(hidden)]
 pub use model::error::Error as CommandError;
-pub(crate) use model::families::Outcome;
-pub(crate) use model::fill::Fills;
 pub(crate) use model::glob::glob_match;
-pub(crate) use model::keyspace::Keyspace;
 #[doc(hidden)]
-pub use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, MarkedKey, Stats, Watch};
+pub use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, Stats, Watch};
 pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
 pub(crate) use model::number::parse_int;
 #[doc(hidden)]

@@ -10,7 +10,6 @@
 //! groups/shared         one store for all groups but group 0
 //! groups/purged         when deleted data was last purged, as Unix time in ms in a little-endian u64
 //! mq/<topic>-<n>.log    the queue's segment files of group 0; those of another group are in mq/<id>/
-//! cache/                the cache's saved memory class
 //! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
 //! retired-state-<n>/    a corrupt state file, if there was one, and its segment files, kept for an operator
 //! ```
@@ -32,8 +31,6 @@ pub const WAL: &str = "wal";
 pub const GROUPS: &str = "groups";
 /// The directory of the queue's segment files.
 pub const MQ: &str = "mq";
-/// The directory in which the cache saves its memory class.
-pub const CACHE: &str = "cache";
 
 /// The name prefix of a directory with retired data.
 pub const RETIRED: &str = "retired-";

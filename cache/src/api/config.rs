@@ -6,31 +6,22 @@ use triune_member::limits::REQUEST_BYTES_CEILING;
 use triune_member::limits::memory::MemoryBudget;
 use triune_member::settings::{Invalid, Parsed, duration, shared, size};
 
-use crate::model::bindings::Bindings;
-use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::databases::DATABASES;
 use crate::model::keyspace::{EventClasses, Policy};
 
 triune_member::settings! {
-    /// The section `cache` of a configuration file. By default every database is durable.
+    /// The section `cache` of a configuration file.
     pub struct Settings: Default {
         /// Database served to Redis Cluster clients
         cluster_database: u8 = database,
             shared("redis.cluster_database", "redis-cluster-database", "0").named("DATABASE");
-        /// Unreplicated in-memory databases, such as 8-15, or none. Their keys are lost when the leader fails; all
-        /// other databases are durable. In an existing cluster, only empty databases change [default: none in a new
-        /// cluster, otherwise unchanged; dev: 8-15]
-        memory_databases: Option<Classes> = |text| (!text.is_empty()).then(|| text.parse()).transpose(),
-            shared("cache.memory_databases", "cache-memory-databases", "").named("DATABASES");
-        /// Memory limit, applied separately to durable and memory databases: a size or a percentage of --memory-budget;
-        /// 0 means no limit
+        /// Memory limit of the cache: a size or a percentage of --memory-budget; 0 means no limit
         maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
-        /// Eviction policy of memory databases: noeviction, allkeys-lru or another Redis policy
+        /// Eviction policy: noeviction, allkeys-lru, volatile-lru or another Redis policy. It covers all databases, so an
+        /// allkeys policy can evict jobs and locks
         maxmemory_policy: Policy = policy,
             shared("cache.maxmemory_policy", "maxmemory-policy", "noeviction").named("POLICY");
-        /// Eviction policy of durable databases. Any policy except noeviction can evict jobs and locks
-        durable_policy: Policy = policy,
-            shared("cache.durable_policy", "cache-durable-policy", "noeviction").named("POLICY");
-        /// Maximum size of a command, a transaction or a script's writes in a durable database, 2MiB to 128MiB
+        /// Maximum size of a command, a transaction or a script's writes, 2MiB to 128MiB
         request_bytes_max: usize = request_size,
             shared("cache.request_size_max", "cache-request-size-max", "64MiB").named("SIZE");
         /// Time after an invalidation in which a value that a client stores under the key lives for at most 1s. Choose
@@ -40,14 +31,10 @@ triune_member::settings! {
         /// Keyspace notification classes, as in Redis, such as Ex or KEA. Must match on all members
         notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
-        /// Read-through prefix mappings. With 8/user:=/users/, the key user:7 in memory database 8 caches /users/7 from
-        /// the key-value store. Must match on all members
-        bind: Bindings = str::parse, shared("cache.bind", "cache-bind", "").named("DB/CACHE=KEY,...");
     }
-    check = check;
 }
 
-/// How much memory each class may use.
+/// How much memory the keys may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryLimit {
     /// 0 means no limit.
@@ -57,9 +44,9 @@ pub enum MemoryLimit {
 }
 
 impl Settings {
-    /// Returns the bytes that `maxmemory` allows the durable and the memory databases together, or 0 if it sets no limit.
+    /// Returns the bytes that `maxmemory` allows, or 0 if it sets no limit.
     pub fn bytes_max(&self, budget: MemoryBudget) -> u64 {
-        self.maxmemory.bytes(budget).saturating_mul(if self.has_memory_class() { 2 } else { 1 })
+        self.maxmemory.bytes(budget)
     }
 
     /// Applies the rules of a configuration file to fields that a program has set.
@@ -70,38 +57,18 @@ impl Settings {
         if let MemoryLimit::Percent(percent) = self.maxmemory {
             memory_limit(&format!("{percent}%")).map_err(invalid("cache.maxmemory"))?;
         }
-        check(self)
-    }
-
-    fn has_memory_class(&self) -> bool {
-        self.memory_databases.is_some_and(|classes| classes.has(Class::Memory))
+        Ok(())
     }
 }
 
 impl MemoryLimit {
-    /// Returns the limit of one class on a member with this `budget`, or 0 if there is none.
+    /// Returns the limit on a member with this `budget`, or 0 if there is none.
     pub(crate) fn bytes(self, budget: MemoryBudget) -> u64 {
         match self {
             Self::Bytes(bytes) => bytes,
             Self::Percent(percent) => budget.0.saturating_mul(percent.into()) / 100,
         }
     }
-}
-
-fn check(settings: &Settings) -> Result<(), Invalid> {
-    // Without a memory database the policy would have no effect, and a cache that was meant to evict would fill up.
-    if settings.maxmemory_policy.evicts() && settings.memory_databases.is_some() && !settings.has_memory_class() {
-        let expected = "noeviction, unless --cache-memory-databases names a database; for durable databases, use \
-                        --cache-durable-policy";
-        return Err(Invalid { path: "cache.maxmemory_policy", expected });
-    }
-    check_bindings(settings)
-}
-
-fn check_bindings(Settings { bind, memory_databases, .. }: &Settings) -> Result<(), Invalid> {
-    let is_named = |db| memory_databases.is_some_and(|classes| classes.of(db) == Class::Memory);
-    let invalid = Invalid { path: "cache.bind", expected: "only databases that --cache-memory-databases names" };
-    if bind.databases().all(is_named) { Ok(()) } else { Err(invalid) }
 }
 
 fn database(text: &str) -> Parsed<u8> {

@@ -37,7 +37,6 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
         Output::Store { group, event, .. } if event.get::<CacheStore>().is_some() => {
             (event.take::<CacheStore>().and_then(|event| of_event(group, event)), None)
         }
-        Output::ShortOfMemory(is_short) => (Some(Input::ShortOfMemory(is_short)), Some(output)),
         Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
         Output::Leader { group, leader, epoch } => (Some(Input::Gossip(group, leader, epoch)), Some(output)),
         Output::Placement(ref table) => {
@@ -58,8 +57,8 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
     }
 }
 
-/// Returns the request for [`Effect::DurablePolicy`](crate::api::server::Effect::DurablePolicy).
-pub fn durable_policy(group: GroupId, policy: Policy) -> Request {
+/// Returns the request for [`Effect::Policy`](crate::api::server::Effect::Policy).
+pub fn policy(group: GroupId, policy: Policy) -> Request {
     Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
 }
 
@@ -183,14 +182,12 @@ fn of_event(group: GroupId, event: cache::Event) -> Option<Input> {
         // Only a follower installs a snapshot, and its clients use the owner.
         cache::Event::Installed => return None,
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
-        cache::Event::Marked(keys) => Input::Marked(group, keys),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
         cache::Event::Proposed(id) => Input::Proposed(id),
         cache::Event::Published(publications) => Input::Published(group, publications),
-        cache::Event::RestoreLocks(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
         cache::Event::Released => Input::DurableReleased(group),
-        cache::Event::Conclude(id, succeeded) => Input::Conclude(id, succeeded),
+        cache::Event::Abandon(id) => Input::Abandon(id),
     })
 }
 
@@ -221,7 +218,7 @@ pub(crate) fn error_text(error: &RequestError) -> String {
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         NoMemory => format!("OOM command not allowed when {error}"),
-        Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
+        Corrupt => "MISCONF the cache is unavailable while the CORRUPT alarm is active".into(),
         RequestError::TooLarge { .. } => format!("LIMIT {error}; raise --cache-request-size-max"),
         other => format!("REJECTED {other}"),
     }

@@ -15,7 +15,7 @@ use triune_member::{Error, ErrorKind};
 use super::connector::{self, Connector};
 use super::lane::{Claim, Lane, Traffic};
 use crate::api::service::CacheService;
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::resp::Reply;
 
 /// A user and a timeout, with the lanes of their member. A clone is cheap.

@@ -16,5 +16,5 @@ mod lane;
 mod setup;
 mod typed;
 
-pub use self::setup::{add, add_with_source, listen, listen_on};
+pub use self::setup::{add, listen, listen_on};
 pub use self::typed::{Cache, Client};

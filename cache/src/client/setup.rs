@@ -1,14 +1,13 @@
 //! Adds the cache to a member, and opens its ports.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use triune_listener::{HostPort, Listeners, ServeError};
 use triune_member::host::Host;
 
 use super::typed::Client;
 use crate::api::config::Settings;
-use crate::api::service::{self, Port, Source};
+use crate::api::service::{self, Port};
 use crate::messages::Mode;
 
 /// Adds the cache to `host`, and returns its client. Call it on every member of the cluster.
@@ -21,18 +20,7 @@ use crate::messages::Mode;
 /// # Panics
 /// Outside a Tokio runtime. The client's tasks run on the current one.
 pub fn add(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Result<Client, ServeError> {
-    add_with_source(host, listeners, settings, None)
-}
-
-/// Like [`add`], with the store from which [bound](Settings::bind) keys are read.
-#[doc(hidden)]
-pub fn add_with_source(
-    host: &mut Host,
-    listeners: &Listeners,
-    settings: &Settings,
-    source: Option<Arc<dyn Source>>,
-) -> Result<Client, ServeError> {
-    let service = service::start(host, listeners, settings, source)?;
+    let service = service::start(host, listeners, settings)?;
     Ok(Client::new(service, listeners.local_session()))
 }
 

@@ -18,7 +18,7 @@ use super::fill::{Key, Loads, Miss, Resolution};
 use super::lane::Traffic;
 use crate::api::service::CacheService;
 use crate::messages::ClientKind;
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::resp::Reply;
 use crate::store::txn::Step;
 

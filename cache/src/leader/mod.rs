@@ -1,13 +1,13 @@
 //! What each group's leader serves outside the log, and how other members reach it.
 //!
-//! The leader holds the memory databases under a lease, relays pub/sub, schedules scripts and drives slot migration.
-//! A durable command only looks up its group's leader here, and then goes through the log to `store/`.
+//! The leader relays pub/sub, schedules scripts and drives slot migration. A command on keys only looks up its group's
+//! leader here, and then goes through the log to `store/`.
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `owner/` | one group's state for one term: values, key locks, subscriptions and queued scripts |
+//! | `owner/` | one group's state for one term: subscriptions, queued scripts and forwarded requests |
 //! | `router/` | routing to each group's owner: a call on this member, or a link to another |
-//! | `transfer/` | values in transit from one owner to another |
+//! | `transfer/` | the start of a term, its planned end, and slot migration |
 //!
 //! Each directory uses only those above it. `api/server/` drives them all.
 

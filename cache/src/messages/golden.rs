@@ -9,14 +9,14 @@ use triune_transport::GroupId;
 use triune_txn::global::{Branch, Vote};
 
 use super::*;
-use crate::model::partition::{Chunk, Layout, Step, StepResult};
+use crate::model::partition::{Layout, Step, StepResult};
 use crate::store::txn::Txn;
 use crate::store::{CacheReply, Op};
 use crate::{Batch, End, ReadyKey, Replies, Watch};
 
 #[test]
 fn messages_have_the_released_bytes() {
-    let samples = [to_owner(), to_clients(), forwarded_requests(), forwarded_results(), chunks()].concat();
+    let samples = [to_owner(), to_clients(), forwarded_requests(), forwarded_results()].concat();
     let lines = String::from_iter(samples.into_iter().map(|bytes| format!("{:x}\n", Bytes::from(bytes))));
     assert!(lines == include_str!("golden.hex"), "the messages are now:\n{lines}");
 }
@@ -31,17 +31,13 @@ fn to_owner() -> Vec<Vec<u8>> {
         in_doubt_since_ms: Some(3),
         is_monitored: true,
         is_paused: true,
-        is_durable: true,
         ..Context::default()
     };
     let job = Job {
         call: 1,
         action: Action::Write.into(),
         batch: batch(),
-        watch_epoch: Some(2),
-        waited_ms: 3,
         context: Some(Box::new(context)),
-        earlier_calls: vec![4],
         layout_version: 5,
     };
     let messages = [
@@ -49,10 +45,8 @@ fn to_owner() -> Vec<Vec<u8>> {
         ToOwner::Cancel(1),
         ToOwner::Interest(Interest { kind: Kind::Pattern.into(), name: "news.*".into(), count: 3 }),
         ToOwner::ConfigUpdate(config_update()),
-        ToOwner::Borrow(near_cache_entry()),
-        ToOwner::Returned(Recall { key: "key".into(), until_ns: 1 }),
+        ToOwner::Successor(true),
         ToOwner::Follow(true),
-        ToOwner::Sync(1),
         ToOwner::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
         ToOwner::AwaitKeys(true),
     ];
@@ -76,6 +70,7 @@ fn to_clients() -> Vec<Vec<u8>> {
         ends: vec![5],
         versions: vec![2],
         usage: Some(Box::new(usage)),
+        has_published: true,
         layout_version: 3,
         report: Some(Box::new(report)),
     };
@@ -91,10 +86,8 @@ fn to_clients() -> Vec<Vec<u8>> {
         ToClients::Publication(Publication { sharded: true, channel: "news".into(), payload: "text".into() }),
         ToClients::Boundary(Boundary { kind: BoundaryKind::End.into(), owner_number: 1, change_count: 2 }),
         ToClients::ConfigUpdate(config_update()),
-        ToClients::NearCacheEntry(near_cache_entry()),
-        ToClients::Recall(Recall { key: "key".into(), until_ns: 1 }),
+        ToClients::HandOver(()),
         ToClients::Changes(Changes { keys: vec!["key".into()], all: true, by: Some(2) }),
-        ToClients::Synced(1),
         ToClients::ClientList(ClientListQuery { number: 1, request: "LIST".into() }),
         ToClients::Scripts(scripts),
         ToClients::Ready(ReadyKeys::new(Some(vec![ReadyKey { db: 1, key: "key".into(), elements: 2 }]))),
@@ -136,24 +129,6 @@ fn forwarded_results() -> Vec<Vec<u8>> {
     results.map(|result| encode_to_clients(ToClients::Response(Response::new(1, result)))).into()
 }
 
-fn chunks() -> Vec<Vec<u8>> {
-    let chunk =
-        Chunk { stream: 1, number: 2, bytes: "keys".into(), is_partial: true, has_caught_up: true, is_last: true };
-    let message = ChunkMessage {
-        chunk,
-        move_number: Some(3),
-        owner_number: 4,
-        seed: 5,
-        unanswered: vec![6],
-        unserved_epochs: vec![7],
-    };
-    vec![
-        message.encode_to_vec(),
-        ChunkAck { stream: 1, next: Some(2) }.encode_to_vec(),
-        ChunkProbe { stream: 1, transmissions: 2, is_echo: true }.encode_to_vec(),
-    ]
-}
-
 fn batch() -> Batch {
     Batch {
         db: 1,
@@ -165,23 +140,12 @@ fn batch() -> Batch {
         revision: 5,
         tracker: Some(6),
         slots_digest: 7,
-        memory_databases: Some(8),
         ..Batch::default()
     }
 }
 
 fn config_update() -> ConfigUpdate {
     ConfigUpdate { version: 1, name: "timeout".into(), value: "2".into() }
-}
-
-fn near_cache_entry() -> NearCacheRequest {
-    NearCacheRequest {
-        read: Batch::default(),
-        requested_at_ns: 1,
-        key: "key".into(),
-        reply: ":2\r\n".into(),
-        ttl_ns: 3,
-    }
 }
 
 fn encode_to_owner(message: ToOwner) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! The types that the parts of a [`Server`](crate::api::server::Server) share. They have no state and make no decisions.
 //!
-//! `settings`, `shell` and `source` contain the types that the shell sees. The others travel over the links between
+//! `settings` and `shell` contain the types that the shell sees. The others travel over the links between
 //! members.
 
 mod coherence;
@@ -11,34 +11,30 @@ mod pubsub;
 mod scripts;
 mod settings;
 mod shell;
-mod source;
 mod txn_calls;
 mod wire;
 
 use triune_transport::{GroupId, Nanos};
 
-pub(crate) use self::coherence::{
-    Changes, NearCacheRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, cacheable_key,
-};
+pub(crate) use self::coherence::{Changes, TrackerId};
 pub(crate) use self::forwarding::{ReadyKeys, Request, Response, Usage};
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
 #[cfg(feature = "testing")]
 pub use self::settings::Tuning;
-pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
+pub(crate) use self::settings::{CLIENT_BYTES_MIN, reply_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings};
 pub(crate) use self::shell::Departure;
 pub use self::shell::{
     Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
     Leases, Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
-pub use self::source::{Load, SourceEvent, SourceValue};
 pub use self::txn_calls::TxnCall;
 #[cfg(feature = "testing")]
 pub use self::txn_calls::TxnResult;
 pub(crate) use self::wire::{
-    Action, ChunkAck, ChunkMessage, ChunkProbe, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job,
-    Reply, Status, ToClients, ToOwner, for_each_command,
+    Action, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job, Reply, Status, ToClients, ToOwner,
+    for_each_command,
 };
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;

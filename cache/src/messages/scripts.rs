@@ -3,8 +3,8 @@
 //! The client's member sends a job with a `Context`. The owner runs the waiting jobs together on another thread, as one
 //! round. Each job's reply carries a `Report`. A `ScriptNotification` goes to all members, outside any job.
 //!
-//! A job is durable if its writes go through the log. The same log entry stores a receipt, a hidden key with the job's
-//! reply. A job that is resent after an election finds its receipt, and does not run twice.
+//! A job's writes go through the log. The same log entry stores a receipt, a hidden key with the job's reply. A
+//! job that is resent after an election finds its receipt, and does not run twice.
 
 use bytes::Bytes;
 use prost::Message;
@@ -58,10 +58,6 @@ pub(crate) struct Context {
     /// Whether `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     pub(crate) is_paused: bool,
-    /// Whether the job's writes go through the log. This usually follows from the selected database, but
-    /// `FUNCTION LOAD` is durable even in a database that is kept only in memory.
-    #[prost(bool, tag = "13")]
-    pub(crate) is_durable: bool,
     /// Whether the job must have a round of its own. The owner sets this when the log rejects a round of several jobs,
     /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]

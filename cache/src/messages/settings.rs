@@ -8,7 +8,7 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::model::keyspace::STREAM_NODE_ENTRIES;
 use crate::store::durable::RequestLimit;
-use crate::{Bindings, Class, Classes, EventClasses, Fills, MarkLimits, Policy};
+use crate::{EventClasses, Policy};
 
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
@@ -17,38 +17,24 @@ pub struct Settings {
     pub node: NodeId,
     /// A random number that differs at every start. It seeds hash tables and identifies links.
     pub seed: u64,
-    /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
-    /// With `None` a new cluster has only durable databases, and nothing changes.
-    pub classes: Option<Classes>,
     /// The database that [`Mode::Cluster`](crate::Mode::Cluster) serves.
     pub cluster_database: u8,
-    /// The memory limit in bytes, or 0 for no limit. It covers [`MemoryUsage`](crate::api::server::MemoryUsage), and
-    /// separately the durable class.
+    /// The memory limit in bytes, or 0 for no limit. It covers the keys, and separately the buffers of
+    /// [`MemoryUsage`](crate::api::server::MemoryUsage).
     pub maxmemory: u64,
-    /// What the memory class does at the limit.
+    /// What happens at the limit. The store must start with the same policy.
     pub policy: Policy,
-    /// What the durable class does at the limit. The store must start with the same policy.
-    pub durable_policy: Policy,
     /// The keyspace notifications to publish.
     pub keyspace_events: EventClasses,
     /// The settings that only `CONFIG SET` changes.
     pub tuning: Tuning,
     /// Measures the process for `INFO`.
     pub process_usage: Option<fn() -> ProcessUsage>,
-    /// The TTL of near-cache entries. A new owner waits this long before it serves. 0 disables the near cache. Must be
-    /// equal on all members.
-    pub near_cache_ttl: Nanos,
-    /// The maximum clock drift, in parts per million.
-    pub drift_ppm: u32,
-    /// The read-through prefix mappings (`--cache-bind`). Must be equal on all members.
-    pub bindings: Bindings,
     /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
     pub tracking_table_max_keys: u64,
     /// The limits of the tables that all clients share.
     pub capacities: Capacities,
-    /// The window and the memory for invalidated keys of the memory class.
-    pub mark_limits: MarkLimits,
-    /// The largest request to a durable database. For a script, the value of the owner counts.
+    /// The largest request. For a script, the value of the owner counts.
     pub request_limit: RequestLimit,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,
@@ -58,15 +44,6 @@ pub struct Settings {
     pub process_id: u32,
 }
 
-impl Settings {
-    pub(crate) const fn policy_of(&self, class: Class) -> Policy {
-        match class {
-            Class::Memory => self.policy,
-            Class::Durable => self.durable_policy,
-        }
-    }
-}
-
 /// The sizes of the tables that all clients share. A full table costs clients work, but gives no wrong result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Capacities {
@@ -74,9 +51,6 @@ pub struct Capacities {
     pub script_bytes: usize,
     /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
     pub tracking_bytes: usize,
-    /// The live fill tokens of one group, each the permission to store a value after a miss. At the limit, a miss gets
-    /// no token. Default 16 MiB.
-    pub fill_bytes: usize,
 }
 
 impl Capacities {
@@ -85,7 +59,7 @@ impl Capacities {
 
 impl Default for Capacities {
     fn default() -> Self {
-        Self { script_bytes: Self::SCRIPT_BYTES_DEFAULT, tracking_bytes: 256 << 20, fill_bytes: Fills::BYTES_DEFAULT }
+        Self { script_bytes: Self::SCRIPT_BYTES_DEFAULT, tracking_bytes: 256 << 20 }
     }
 }
 
@@ -132,18 +106,10 @@ pub struct ProcessUsage {
     pub machine_bytes: u64,
 }
 
-/// The part of a share of `maxmemory` that values may fill.
-pub(crate) fn value_bytes_max(share: u64) -> u64 {
-    share - share / RESERVED_PART
-}
-
 /// The size of the largest reply that a connection can buffer within `maxmemory`.
 pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
     if settings.maxmemory == 0 { u64::MAX } else { settings.maxmemory.max(CLIENT_BYTES_MIN) }
 }
-
-/// One sixteenth of `maxmemory` is reserved for buffers. Values may not fill it.
-pub(crate) const RESERVED_PART: u64 = 16;
 
 /// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock all clients out.
 pub(crate) const CLIENT_BYTES_MIN: u64 = 8 << 20;

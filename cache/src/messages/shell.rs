@@ -149,20 +149,19 @@ pub struct Member {
     pub standalone_addr: Option<(String, u16)>,
 }
 
-/// What a member that is stopping still waits for. In a handover it copies its memory-class values to the next leader.
+/// What a member that is stopping still waits for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Departure {
     /// No handover is in progress.
     #[default]
     Idle,
-    /// Stopping now could lose values.
+    /// Stopping now could disconnect clients, or leave a successor without a quorum.
     Busy,
-    /// No member accepts the remaining values. Keep the leaderships, stop, and [save](crate::api::server::Server::save)
-    /// them.
+    /// No member is ready to lead the remaining groups. Keep the leaderships, and stop.
     Stranded,
 }
 
-/// A request to the replicated state of the durable class.
+/// A request to the replicated state.
 #[derive(Debug)]
 pub enum DurableRequest {
     /// Run the batch through the log.
@@ -249,7 +248,7 @@ pub enum DurableResult {
     Unknown,
 }
 
-/// Commands that must take effect together, in other stores, in both classes or in several groups.
+/// Commands that must take effect together, in other stores or in several groups.
 ///
 /// The response is [`DurableResult::Replies`] with one reply for each command, or with
 /// [`End::WatchFailed`](crate::End::WatchFailed) if a watch or a guard has failed.
@@ -345,8 +344,6 @@ pub struct Counters {
     pub output_bytes: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
-    /// Reads served from the near cache.
-    pub near_hits: u64,
     /// Invalidation messages sent to tracking clients.
     pub invalidations: u64,
     /// Commands rejected after timing out waiting for an owner.
@@ -359,8 +356,6 @@ pub struct Counters {
     pub overflows: u64,
     /// Connections closed to keep the buffers within `maxmemory`.
     pub evicted_clients: u64,
-    /// How often this member has begun to own memory databases without the keys of the previous owner.
-    pub memory_losses: u64,
     /// Failed logins, and commands denied by ACLs.
     pub denied: u64,
     /// Requests that get `CROSSSLOT` if their slots are in different groups.
@@ -369,11 +364,9 @@ pub struct Counters {
     pub cross_slot_examples: [Option<&'static str>; 4],
 }
 
-/// The memory that a member limits, in bytes.
+/// The memory of a member's buffers, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// Keys and values in the groups that this member leads.
-    pub values: u64,
     /// Input, output, queued commands, watched keys and subscriptions of its connections.
     pub clients: u64,
     /// Messages in flight to or from other members.
@@ -383,6 +376,6 @@ pub struct MemoryUsage {
 impl MemoryUsage {
     /// The total that `maxmemory` limits.
     pub fn total(&self) -> u64 {
-        self.values + self.clients + self.links
+        self.clients + self.links
     }
 }

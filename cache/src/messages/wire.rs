@@ -1,9 +1,8 @@
-//! The messages between the member that has a client's connection and the owner of a group's memory class.
+//! The messages between the member that has a client's connection and a group's owner.
 //!
-//! A member sends the owner a `Job`, and gets a `Reply` with the same call number.
+//! A member sends the owner a `Job` for scripts and pub/sub, and gets a `Reply` with the same call number.
 //!
-//! The messages are protobuf on a link. They are plain values when both ends are on the same member. `ChunkMessage` and
-//! `ChunkAck` bypass the links, and copy values to another owner.
+//! The messages are protobuf on a link. They are plain values when both ends are on the same member.
 
 use std::ops::ControlFlow;
 
@@ -11,19 +10,19 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
-use super::coherence::{Changes, NearCacheRequest, Recall};
+use super::coherence::Changes;
 use super::forwarding::{ReadyKeys, Request, Response, Usage};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotification};
-use crate::model::partition::{Chunk, Layout};
+use crate::model::partition::Layout;
 use crate::{Batch, Command, Parser, Stats};
 
 /// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34, 44, 45")]
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45")]
     pub(crate) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 36, 37, 38, 39, 40, 46, 47, 48, 49")]
+    #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 37, 39, 40, 46, 47, 48, 49")]
     pub(crate) to_clients: Option<ToClients>,
 }
 
@@ -33,7 +32,7 @@ pub(crate) enum ToOwner {
     /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
-    /// Cancels the job or the request with this call number, if it still waits to run or is blocked. The response says that
+    /// Cancels the job or the request with this call number, if it still waits to run. The response says that
     /// it has not run.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
@@ -42,18 +41,12 @@ pub(crate) enum ToOwner {
     Interest(Interest),
     #[prost(message, tag = "20")]
     ConfigUpdate(ConfigUpdate),
-    /// Requests a near-cache entry.
-    #[prost(message, tag = "30")]
-    Borrow(NearCacheRequest),
-    /// Confirms that the near-cache entries of a recalled key are dropped.
-    #[prost(message, tag = "31")]
-    Returned(Recall),
+    /// The response to [`ToClients::HandOver`]: whether this member is ready to lead the next term.
+    #[prost(bool, tag = "30")]
+    Successor(bool),
     /// Starts or stops [`ToClients::Changes`], which a member needs while it has clients with `CLIENT TRACKING`.
     #[prost(bool, tag = "32")]
     Follow(bool),
-    /// Requests [`ToClients::Synced`] of this revision of the read-through source.
-    #[prost(uint64, tag = "33")]
-    Sync(u64),
     #[prost(message, tag = "34")]
     ClientList(ClientListResponse),
     /// A durable request for a data group. It gets exactly one [`Response`], unless the term ends.
@@ -75,15 +68,11 @@ pub(crate) enum ToClients {
     Boundary(Boundary),
     #[prost(message, tag = "21")]
     ConfigUpdate(ConfigUpdate),
+    /// Asks whether the member is ready to lead the next term.
     #[prost(message, tag = "35")]
-    NearCacheEntry(NearCacheRequest),
-    #[prost(message, tag = "36")]
-    Recall(Recall),
+    HandOver(()),
     #[prost(message, tag = "37")]
     Changes(Changes),
-    /// No read-through key has a value from before this revision any more.
-    #[prost(uint64, tag = "38")]
-    Synced(u64),
     #[prost(message, tag = "39")]
     ClientList(ClientListQuery),
     #[prost(message, tag = "40")]
@@ -110,19 +99,9 @@ pub(crate) struct Job {
     pub(crate) action: i32,
     #[prost(message, required, tag = "3")]
     pub(crate) batch: Batch,
-    /// The term in which the batch's watches were set. If it is another term, they fail.
-    #[prost(uint64, optional, tag = "4")]
-    pub(crate) watch_epoch: Option<u64>,
-    /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
-    #[prost(uint64, tag = "5")]
-    pub(crate) waited_ms: u64,
-    /// Set if the batch has scripts. It may then belong to the durable class.
+    /// Set if the batch has scripts. Otherwise it has only `PUBLISH` and `PUBSUB`.
     #[prost(message, optional, boxed, tag = "40")]
     pub(crate) context: Option<Box<Context>>,
-    /// The calls of earlier attempts at these commands that got no reply. If the owner's values include the effect of
-    /// one, it responds with `Status::ReplyLost` and does not run the job.
-    #[prost(uint64, repeated, tag = "14")]
-    pub(crate) earlier_calls: Vec<u64>,
     /// The version of the slot layout by which the client's member chose the group.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
@@ -135,10 +114,6 @@ pub(crate) enum Action {
     Read = 0,
     /// Run commands that may have an effect.
     Write = 1,
-    /// Return the current versions of the batch's watches.
-    Versions = 2,
-    /// Return the stats for `INFO`.
-    Usage = 3,
     /// Only reply. A link keeps its order, so the reply confirms that all earlier messages have arrived.
     Barrier = 4,
     /// Forward the command to all other members as a [`ClientListQuery`], and merge their responses.
@@ -180,6 +155,9 @@ pub(crate) struct Reply {
     pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(crate) usage: Option<Box<Usage>>,
+    /// Whether the job has run `PUBLISH` outside a script, and would publish again if it were resent.
+    #[prost(bool, tag = "7")]
+    pub(crate) has_published: bool,
     /// With [`Status::TryAgain`], the version of the last slot layout in the group's log. Otherwise 0.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
@@ -191,8 +169,7 @@ pub(crate) struct Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Status {
     Done = 0,
-    /// Nothing ran. The client's member may resend the job. If there are `bytes`, a blocking command has rewritten
-    /// itself, and they are the request for its later attempts.
+    /// Nothing ran. The client's member may resend the job.
     NotRun = 1,
     /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
@@ -200,15 +177,13 @@ pub(crate) enum Status {
     Rejected = 3,
     /// Nothing ran. The client's member must resend the job, with the sources of its scripts.
     NeedsSources = 40,
-    /// The durable scripts may have committed. The client's member can find out by resending the job.
+    /// The scripts may have committed. The client's member can find out by resending the job.
     InDoubt = 41,
-    /// The durable scripts may have committed, and there is no reply.
+    /// The commands may have taken effect, and there is no reply.
     Unknown = 42,
-    /// Nothing ran, because the group does not have the slots, a database has changed its class, or a transaction has
-    /// locked a durable key. The client's member resends the commands when one of these has changed.
+    /// Nothing ran, because the group does not have the slots, or a transaction has locked a key. The client's member
+    /// resends the commands when one of these has changed.
     TryAgain = 8,
-    /// An earlier attempt has run, and its reply is lost.
-    ReplyLost = 9,
     /// Nothing ran, because writes are paused and a script may write.
     Paused = 43,
 }
@@ -225,51 +200,6 @@ pub(crate) struct ConfigUpdate {
     pub(crate) value: String,
 }
 
-/// One chunk of a stream of memory-class keys.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct ChunkMessage {
-    #[prost(message, required, tag = "1")]
-    pub(crate) chunk: Chunk,
-    /// The number of the move, if the keys are those of slots that move to another group. With `None`, the stream has
-    /// all values of the owner `owner_number`, for the group's next leader.
-    #[prost(uint64, optional, tag = "2")]
-    pub(crate) move_number: Option<u64>,
-    #[prost(uint64, tag = "3")]
-    pub(crate) owner_number: u64,
-    /// The seed of the sender's hash function. With the same function, `SCAN` cursors stay valid.
-    #[prost(fixed64, tag = "4")]
-    pub(crate) seed: u64,
-    /// The calls that have taken effect on these keys, but whose replies may be lost. The receiver must not run them
-    /// again. `Unanswered` encodes them, and they come with the last chunk.
-    #[prost(uint64, repeated, tag = "5")]
-    pub(crate) unanswered: Vec<u64>,
-    /// The terms after that of `owner_number` whose owners have had these values, and have ended before they served.
-    #[prost(uint64, repeated, tag = "6")]
-    pub(crate) unserved_epochs: Vec<u64>,
-}
-
-/// Acknowledges a [`ChunkMessage`].
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct ChunkAck {
-    #[prost(fixed64, tag = "1")]
-    pub(crate) stream: u64,
-    /// The number of the chunk to send now. `None` rejects the stream.
-    #[prost(uint64, optional, tag = "2")]
-    pub(crate) next: Option<u64>,
-}
-
-/// Follows a chunk whose ack is overdue. The receiver echoes it, which shows that the chunk is no longer in transit.
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct ChunkProbe {
-    #[prost(fixed64, tag = "1")]
-    pub(crate) stream: u64,
-    /// How many chunks the stream has sent, including retransmissions.
-    #[prost(uint64, tag = "2")]
-    pub(crate) transmissions: u64,
-    #[prost(bool, tag = "3")]
-    pub(crate) is_echo: bool,
-}
-
 impl ToClients {
     /// Whether any number of such messages can wait in a link. Replies cannot, because a connection has only one job at
     /// a time.
@@ -279,7 +209,6 @@ impl ToClients {
             Self::Publication(_)
                 | Self::Boundary(_)
                 | Self::Changes(_)
-                | Self::NearCacheEntry(_)
                 | Self::ClientList(_)
                 | Self::Ready(_)
                 | Self::Released(())

@@ -251,8 +251,8 @@ mod tests {
 
     /// The source's databases 0 and 1 go to 4 and 5.
     fn translate(commands: &str) -> Result<String, Error> {
-        let (existing, classes, occupied, opened) = Default::default();
-        let databases = Databases { chosen: [(0, 4), (1, 5)].into(), existing, classes, occupied, opened };
+        let (existing, occupied, opened) = Default::default();
+        let databases = Databases { chosen: [(0, 4), (1, 5)].into(), existing, occupied, opened };
         let (mut translator, mut sent) = (Translator::new(databases, Values::new(ExpiryPause::on())), Vec::new());
         for command in commands.split("; ") {
             translator.command(&Vec::from_iter(command.split(' ').map(str::as_bytes)), 0, &mut sent)?;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Error, Sink};
-use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::databases::DATABASES;
 
 /// What to do with a destination that has keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,8 +25,6 @@ pub(super) struct Databases {
     /// The destination of each database of the source. If it is empty, each database keeps its number.
     pub(super) chosen: BTreeMap<u64, u8>,
     pub(super) existing: Existing,
-    /// The classes of Triune's databases.
-    pub(super) classes: Classes,
     /// Triune's databases that had keys at the start.
     pub(super) occupied: BTreeSet<u8>,
     /// The destinations so far.
@@ -54,13 +52,13 @@ impl Databases {
 
     /// Returns the destination, or `None` if this database of the source is left out.
     pub(super) fn open(&mut self, source_db: u64, sink: &mut dyn Sink) -> Result<Option<u8>, Error> {
-        let is_durable = |database: &u8| *database < DATABASES && self.classes.of(*database) == Class::Durable;
         let database = match self.chosen.get(&source_db) {
             Some(database) => *database,
-            None if self.chosen.is_empty() => {
-                // A memory database is not replicated and loses its keys in a crash, so it must be chosen explicitly.
-                source_db.try_into().ok().filter(is_durable).ok_or(Error::NotDurable(source_db))?
-            }
+            None if self.chosen.is_empty() => source_db
+                .try_into()
+                .ok()
+                .filter(|database| *database < DATABASES)
+                .ok_or(Error::NoSuchDatabase(source_db))?,
             None => return Ok(None),
         };
         let is_new = self.opened.insert(database);

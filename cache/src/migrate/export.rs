@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use super::connection::{Connection, Server};
 use super::{Error, Event, Product, REPORT_INTERVAL};
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::rdb::FileWriter;
 use crate::model::resp::{Reply, encode_request};
 
-/// Writes all databases of both classes to an empty `file`, and returns the number of keys.
+/// Writes all databases to an empty `file`, and returns the number of keys.
 ///
 /// Each key is read at a different time, so the file is consistent only if no client writes meanwhile.
 ///

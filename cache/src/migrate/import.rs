@@ -17,7 +17,7 @@ use super::pipeline::Pipeline;
 use super::replica::Replica;
 use super::values::Values;
 use super::{Error, Event, FileError, REPORT_INTERVAL, Sink};
-use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::databases::DATABASES;
 use crate::model::rdb::{FileReader, Record};
 use crate::model::resp::Reply;
 
@@ -66,13 +66,12 @@ struct DryRun;
 /// Reads an RDB file as [`Import::load`] would, without a cluster.
 ///
 /// # Errors
-/// [`Error::File`], or [`Error::NotDurable`] for a database above 15.
+/// [`Error::File`], or [`Error::NoSuchDatabase`] for a database above 15.
 #[cfg(feature = "testing")]
 pub fn verify(file: impl BufRead) -> Result<(), Error> {
     let databases = Databases {
         chosen: BTreeMap::new(),
         existing: Existing::default(),
-        classes: Classes::ALL_DURABLE,
         occupied: BTreeSet::new(),
         opened: BTreeSet::new(),
     };
@@ -141,7 +140,7 @@ impl Import {
         }
     }
 
-    /// Connects to Triune, and learns its classes and which databases have keys.
+    /// Connects to Triune, and learns which databases have keys.
     fn begin<'a>(
         &'a self,
         expiry_pause: ExpiryPause,
@@ -149,9 +148,10 @@ impl Import {
         report: &'a mut dyn FnMut(Event<'_>),
     ) -> Result<ActiveImport<'a>, Error> {
         let mut triune = Connection::open_triune(&self.triune)?;
-        let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
-        let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
-        let classes = classes.ok_or_else(|| triune.rejected(b"CONFIG", "it is not a member of Triune".into()))?;
+        // Only Triune has this parameter.
+        if triune.call(&[b"CONFIG", b"GET", b"cache-request-size-max"])?.into_items().is_empty() {
+            return Err(triune.rejected(b"CONFIG", "it is not a member of Triune".into()));
+        }
         // A missing permission should fail now, not when the first key is sent.
         triune.lift_work_limit()?;
         let mut occupied = BTreeSet::new();
@@ -163,7 +163,7 @@ impl Import {
         }
         let chosen = self.databases.clone();
         let existing = self.existing;
-        let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
+        let databases = Databases { chosen, existing, occupied, opened: BTreeSet::new() };
         let translator = Translator::new(databases, Values::new(expiry_pause));
         let evicted_keys = evicted_keys(&mut triune)?;
         Ok(ActiveImport { translator, pipeline: Pipeline::new(&self.triune, report), stop, keys: 0, evicted_keys })
@@ -275,11 +275,8 @@ impl ActiveImport<'_> {
     }
 
     fn summary(&self, triune: &Server) -> Result<Summary, Error> {
-        let Databases { classes, opened, .. } = &self.translator.databases;
-        // An eviction may have dropped imported keys, but Triune has one count for all databases. It is used only if it
-        // can concern the import: evictions in memory databases that the import has not used are normal.
-        let is_concerned = *classes == Classes::ALL_DURABLE || opened.iter().any(|db| classes.of(*db) == Class::Memory);
-        if is_concerned && evicted_keys(&mut Connection::open_triune(triune)?)? > self.evicted_keys {
+        // An eviction may have dropped imported keys.
+        if evicted_keys(&mut Connection::open_triune(triune)?)? > self.evicted_keys {
             return Err(Error::Evicted);
         }
         Ok(Summary { keys: self.keys, skipped: self.pipeline.losses.count() })

@@ -112,8 +112,8 @@ pub enum Error {
     #[error("target database {0} is not empty; choose --replace or --merge, or another database with --database")]
     NotEmpty(u8),
     /// Name the database in [`Import::databases`].
-    #[error("Triune has no durable database {0}; specify a destination for its keys, as in --database {0}=1")]
-    NotDurable(u64),
+    #[error("Triune has no database {0}; specify a destination for its keys, as in --database {0}=1")]
+    NoSuchDatabase(u64),
     /// [`Import::databases`] is wrong.
     #[error("database {0} cannot be a destination: each must be from 0 to 15, and be named only once")]
     Destination(u8),

@@ -31,9 +31,6 @@ impl Error {
     /// A command runs in only one group.
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
-    /// The key only mirrors a key of the key-value store, so a write to the cache would make the two differ.
-    pub(crate) const BOUND_KEY: Self =
-        Self::new("UNSUPPORTED this key is bound to the key-value store by cache.bind; write it there");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
 
     pub(crate) const fn new(text: &'static str) -> Self {

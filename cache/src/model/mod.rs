@@ -11,16 +11,15 @@
 //! | `keyspace/` | the databases of one class, with expiry, eviction and versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens |
-//! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys mirror keys of another store |
+//! | `databases.rs` | the numbers of the databases |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
 //! | `acl/` | what a user may do |
 //! | `waiters.rs`, `prefetch.rs` | the queues of blocked commands, and the look-ahead in a pipeline |
 
 pub(crate) mod acl;
-pub(crate) mod bindings;
-pub(crate) mod classes;
 pub(crate) mod command;
+pub(crate) mod databases;
 mod deadlines;
 pub(crate) mod error;
 pub(crate) mod families;
@@ -34,7 +33,6 @@ mod prefetch;
 pub(crate) mod publication;
 pub(crate) mod rdb;
 pub(crate) mod resp;
-mod s3fifo;
 pub(crate) mod slot;
 pub(crate) mod table;
 mod timed_map;

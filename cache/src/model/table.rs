@@ -149,11 +149,6 @@ impl<T: Item> Table<T> {
         self.iter_from(0)
     }
 
-    /// Iterates over the items in no defined order, unlike the other iterators.
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.segments.iter_mut().flat_map(|segment| &mut segment.slots).flatten()
-    }
-
     pub(crate) fn into_items(mut self) -> impl Iterator<Item = T> {
         self.segments.sort_by_cached_key(|segment| segment.slots.iter().flatten().next().map(T::hash));
         self.segments.into_iter().flat_map(|segment| segment.slots).flatten()

@@ -31,10 +31,6 @@ impl<T: Timed> TimedMap<T> {
         self.by_key.get(key).copied()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &T)> {
-        self.by_key.iter()
-    }
-
     pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.by_key.keys()
     }

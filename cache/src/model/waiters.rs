@@ -108,12 +108,6 @@ impl<Id: Copy + Ord> Waiters<Id> {
         queues.take_while(|queue| queue.0 == *key).cloned().collect()
     }
 
-    pub(crate) fn all_queues(&self) -> Vec<WaitQueue> {
-        let mut queues: Vec<_> = self.queues.keys().map(|(queue, _)| queue.clone()).collect();
-        queues.dedup();
-        queues
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -18,8 +18,8 @@ use std::mem;
 
 use bytes::Bytes;
 
-use crate::model::classes::{CATALOG_DB, Class, DATABASES, RECEIPTS_DB};
 use crate::model::command::{Call, Flags};
+use crate::model::databases::{CATALOG_DB, DATABASES, RECEIPTS_DB};
 use crate::model::error::Error;
 use crate::model::hash::Rng;
 use crate::model::keyspace::{Freshness, Keyspace, STREAM_NODE_ENTRIES, Watch};
@@ -157,7 +157,7 @@ impl Draft {
         self.read_set.now_ms
     }
 
-    /// Undoes the speculation, and returns the commit. It has the classes, the tracker, the origin and the memory limit
+    /// Undoes the speculation, and returns the commit. It has the tracker, the origin and the memory limit
     /// of `template`.
     pub fn finish(self, template: &Batch) -> Batch {
         self.loan.end_speculation();
@@ -176,7 +176,6 @@ impl Draft {
             is_from_source: template.is_from_source,
             read_set: Some(Box::new(ReadSet { bytes_max: template.bytes_max, ..self.read_set })),
             slots_digest: template.slots_digest,
-            memory_databases: template.memory_databases,
             ..Batch::default()
         }
     }
@@ -348,7 +347,7 @@ impl Draft {
         }
         if matches!(command.name, "move" | "copy") {
             let is_named = |db: &u8| args.iter().any(|arg| parse_int(arg) == Some((*db).into()));
-            for other in keyspace.classes.databases(Class::Durable).filter(is_named) {
+            for other in (0..DATABASES).filter(is_named) {
                 command.keys(args).for_each(|key| self.record_read(keyspace, other, key));
             }
         }

@@ -9,11 +9,11 @@ use prost::Message as _;
 
 use super::runtime::catalog::{Catalog, CatalogSize, read_dump};
 use super::runtime::{Running, RunningFunction, header};
-use super::session::{Session, Store};
+use super::session::Session;
 use super::workspace::INTERRUPTED;
 use super::{Engine, is_flush_mode};
 use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP};
-use crate::model::classes::{CATALOG_DB, CATALOG_KEY};
+use crate::model::databases::{CATALOG_DB, CATALOG_KEY};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::keyword;
 use crate::{Writer, encode_request};
@@ -32,18 +32,19 @@ pub(super) struct KnownCatalog {
 impl Engine {
     /// Includes every change that was acknowledged before the round began.
     pub(super) fn current_catalog(&mut self, session: &mut Session<'_>) -> Result<Arc<Catalog>> {
-        match session.store {
-            _ if self.catalog.is_current => {}
-            Store::Durable(workspace) if session.group == FIRST_GROUP => {
-                let known = &self.catalog.encoded;
-                let if_changed = |encoded: Option<&[u8]>| {
-                    Some(encoded.unwrap_or_default()).filter(|encoded| known != encoded).map(<[u8]>::to_vec)
-                };
-                if let Some(encoded) = workspace.string(CATALOG_DB, CATALOG_KEY, if_changed).ok_or(INTERRUPTED)? {
-                    self.adopt(&encoded)?;
-                }
+        if self.catalog.is_current {
+            return Ok(Arc::clone(&self.catalog.decoded));
+        }
+        if session.group == FIRST_GROUP {
+            let known = &self.catalog.encoded;
+            let if_changed = |encoded: Option<&[u8]>| {
+                Some(encoded.unwrap_or_default()).filter(|encoded| known != encoded).map(<[u8]>::to_vec)
+            };
+            if let Some(encoded) = session.workspace.string(CATALOG_DB, CATALOG_KEY, if_changed).ok_or(INTERRUPTED)? {
+                self.adopt(&encoded)?;
             }
-            _ => self.read_catalog(session)?,
+        } else {
+            self.read_catalog(session)?;
         }
         self.catalog.is_current = true;
         Ok(Arc::clone(&self.catalog.decoded))
@@ -70,7 +71,7 @@ impl Engine {
             ("list", _) => catalog.list(operands, out)?,
             ("dump", _) => out.bulk(&catalog.dump()),
             ("stats", _) => write_idle_stats(catalog.size(), out),
-            ("load" | "restore", _) if !session.perform_evictions() => return Err(Error::OOM),
+            ("load" | "restore", _) if !session.has_capacity() => return Err(Error::OOM),
             ("load", [options @ .., code]) => {
                 if let Some(option) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
                     return Err(Error::join(&[b"ERR Unknown option given: ", option]));
@@ -94,15 +95,15 @@ impl Engine {
     fn save(&mut self, session: &mut Session<'_>, mut catalog: Catalog, added: Vec<Bytes>) -> Result {
         let load = |code| catalog.add(self.runtime.load_library(self.rng.next(), code, session)?);
         added.into_iter().try_for_each(load).inspect_err(|_| self.runtime.retain_libraries(&self.catalog.decoded))?;
-        let (Store::Durable(workspace), FIRST_GROUP) = (&mut *session.store, session.group) else {
+        if session.group != FIRST_GROUP {
             return Err(Error::new(
                 "UNSUPPORTED functions cannot be changed in a transaction with keys outside group 0",
             ));
-        };
+        }
         let encoded = catalog.encode_to_vec();
         let command: &[&[u8]] =
             if encoded.is_empty() { &[b"del", CATALOG_KEY] } else { &[b"set", CATALOG_KEY, &encoded] };
-        workspace.write(CATALOG_DB, command);
+        session.workspace.write(CATALOG_DB, command);
         self.adopt(&encoded)
     }
 

@@ -1,26 +1,25 @@
 //! Scripts and functions in the server.
 //!
 //! ```text
-//! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
-//!                         memory class: the lent keyspace                                   └─▶ log ─┘
-//!                         durable class: a speculation on the replica's keyspace            (durable class)
+//! API ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ log ─▶ replies
+//!                                         (a speculation on the replica's keyspace)
 //! ```
 //!
-//! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
+//! A batch with a script goes to the group's owner. Lua cannot pause, so the owner passes the waiting batches
 //! to another thread as one round, and stays free to handle `BUSY` and `SCRIPT KILL`.
 //!
-//! 1. An owner has one round at a time, and starts a durable one only after the last has committed or failed.
-//! 2. A durable round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
+//! 1. An owner has one round at a time, and starts one only after the last has committed or failed.
+//! 2. A round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
 //! 3. The commit stores a receipt with the reply of each job that has written. A job that is resent after a change of
 //!    owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
 //! 4. No script runs in a member's turn, or delays entries without a part for the cache.
-//! 5. A durable round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
+//! 5. A round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
 //!
 //! | path | contents |
 //! |---|---|
 //! | `round.rs` | runs the jobs of a round in order; start here |
 //! | `session.rs` | checks and executes the commands that a script calls |
-//! | `workspace.rs`, `draft.rs` | speculative execution on durable keys, and the log entry that results |
+//! | `workspace.rs`, `draft.rs` | speculative execution, and the log entry that results |
 //! | `receipts.rs`, `report.rs` | deduplication of retries, and statistics for the client's member |
 //! | `functions.rs` | the `FUNCTION` command |
 //! | `runtime/` | Lua with its sandbox and libraries (feature `lua`) |
@@ -46,7 +45,6 @@ pub(crate) use self::functions::write_stats;
 pub use self::round::Round;
 pub(crate) use self::round::{FAILURES_MAX, LateJobs, Task};
 use self::runtime::Runtime;
-pub(crate) use self::session::Store;
 pub(crate) use self::workspace::{Failure, Workspace};
 use crate::Protocol;
 use crate::messages::{Clock, DurableRequest, DurableResult, Mode, ScriptNotification};

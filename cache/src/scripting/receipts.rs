@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::draft::{Draft, Interruption};
 use crate::ReadSet;
 use crate::messages::{Context, Reply, Status};
-use crate::model::classes::RECEIPTS_DB;
+use crate::model::databases::RECEIPTS_DB;
 
 /// The receipts of a round, by key. No script can read them, so they skip the speculation and are appended to the
 /// commit.

@@ -1,8 +1,7 @@
 //! Runs the jobs of a round sequentially, off the server's thread.
 //!
-//! The owner batches waiting script jobs into a [`Round`]. In the memory class, the round borrows the owner's keyspace.
-//! In the durable class it runs speculatively on the replica's keyspace, and the owner then logs its writes, together
-//! with receipts that deduplicate retries.
+//! The owner batches waiting script jobs into a [`Round`]. It runs speculatively on the replica's keyspace, and the
+//! owner then logs its writes, together with receipts that deduplicate retries.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,8 +12,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::functions::KnownCatalog;
 use super::runtime::header::{self, ScriptFlags};
 use super::runtime::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
-use super::session::{Session, Store};
-use super::workspace::Failure;
+use super::session::Session;
+use super::workspace::{Failure, Workspace};
 use super::{Engine, ScriptHost, is_flush_mode};
 use crate::messages::{
     Context, Job, OUTPUT_PAUSE_BYTES, Publication, Reply, ScriptNotification, Status, for_each_command, named_scripts,
@@ -29,12 +28,12 @@ pub struct Round {
     pub(crate) group: GroupId,
     pub(crate) control: Arc<Control>,
     pub(crate) engine: Engine,
-    pub(crate) store: Store,
+    pub(crate) workspace: Workspace,
     pub(crate) tasks: Vec<Task>,
     pub(crate) late_jobs: LateJobs,
 }
 
-/// The jobs that have arrived since a durable round began. It takes them when it runs out of others, so that they share
+/// The jobs that have arrived since a round began. It takes them when it runs out of others, so that they share
 /// its commit. Otherwise they would wait for that, and then for their own.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LateJobs(Arc<Mutex<Vec<Task>>>);
@@ -53,35 +52,21 @@ impl Round {
     /// The stack that [`Self::run`] may need.
     pub const STACK_BYTES: usize = 32 << 20;
 
-    pub(crate) fn run_tasks(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Box<Self> {
-        let Store::Memory(keyspace) = &self.store else {
-            self.run_on_loans(host);
-            return self;
-        };
-        let changes_before = keyspace.change_count();
-        self.attempt(host, usize::MAX);
-        // A round can create more keys than the owner's active expiry cycle removes. This keeps pace, off the server's
-        // thread.
-        if let Store::Memory(keyspace) = &mut self.store {
-            keyspace.expire(host.read().unix_ms, (keyspace.change_count() - changes_before) as usize);
-        }
-        self
-    }
-
-    /// Retries a durable round until it produces a commit, or a failure that the owner must handle.
-    fn run_on_loans(&mut self, host: &mut dyn ScriptHost) {
+    /// Retries the round until it produces a commit, or a failure that the owner must handle.
+    pub(crate) fn run_tasks(&mut self, host: &mut dyn ScriptHost) {
         let mut jobs_max = usize::MAX;
-        while let Store::Durable(workspace) = &mut self.store {
+        loop {
             // The owner is gone, and borrowing the keyspace would only disturb its successor.
             if self.control.is_stopped() {
-                workspace.failure = Some(Failure::NoLoan);
+                self.workspace.failure = Some(Failure::NoLoan);
                 return;
             }
-            workspace.borrow(host, self.engine.rng.next());
+            self.workspace.borrow(host, self.engine.rng.next());
             self.tasks.iter_mut().for_each(Task::reset);
             let begun = self.attempt(host, jobs_max);
 
-            let (Store::Durable(workspace), Some(first)) = (&mut self.store, self.tasks.first()) else { return };
+            let Some(first) = self.tasks.first() else { return };
+            let workspace = &mut self.workspace;
             workspace.finish(host, &first.job.batch);
             match workspace.failure {
                 // The next attempt leaves that command out.
@@ -96,19 +81,19 @@ impl Round {
         }
     }
 
-    /// Runs up to `jobs_max` jobs, until the time is up or the store fails. Returns how many it has begun.
+    /// Runs up to `jobs_max` jobs, until the time is up or the attempt fails. Returns how many it has begun.
     fn attempt(&mut self, host: &mut dyn ScriptHost, jobs_max: usize) -> usize {
-        let Self { group, control, engine, store, tasks, late_jobs } = self;
+        let Self { group, control, engine, workspace, tasks, late_jobs } = self;
         let ends_at = host.read().now.after(ROUND_TIME);
         engine.catalog.is_current = false;
         let mut begun = 0;
-        while begun < jobs_max && store.failure().is_none() {
+        while begun < jobs_max && workspace.failure().is_none() {
             if begun == tasks.len() {
                 tasks.append(&mut late_jobs.lock());
             }
             let Some(task) = tasks.get_mut(begun) else { break };
             let context = task.job.context.as_deref_mut().expect("only such jobs join a round");
-            let mut session = Session::new(&mut *host, store, control, &task.job.batch, context);
+            let mut session = Session::new(&mut *host, workspace, control, &task.job.batch, context);
             session.group = *group;
             session.job = begun;
             session.ends_at = ends_at;
@@ -124,11 +109,11 @@ impl Round {
             let reply = Reply { report: Some(Box::new(reporter.report)), ..reply };
             task.reply = Some(reply);
             task.publications = publications;
-            if let Some(Failure::Rejected(error)) = store.failure() {
+            if let Some(Failure::Rejected(error)) = workspace.failure() {
                 context.rejection = error.as_ref().to_vec();
                 // If the job fails even without that command, retrying would never end.
                 if context.rejected.replace(position as u64).is_some_and(|before| before <= position as u64) {
-                    store.fail(Failure::Unavailable(error.clone()));
+                    workspace.fail(Failure::Unavailable(error.clone()));
                 }
             }
         }
@@ -169,7 +154,7 @@ impl Engine {
         if context.is_transaction {
             return self.run_transaction(session, context);
         }
-        let Store::Durable(workspace) = session.store else { return self.run_batch(session, context) };
+        let workspace = &mut *session.workspace;
         let now_ms = workspace.draft().now_ms();
         let written_bytes = workspace.draft().written_bytes();
         let receipt = workspace.receipt(context);
@@ -186,15 +171,13 @@ impl Engine {
         }
         let reply = self.run_batch(session, context);
         // Even if this attempt has not written, an earlier one must not commit after it.
-        if let Store::Durable(workspace) = session.store
-            && (workspace.draft().written_bytes() > written_bytes || context.in_doubt_since_ms.is_some())
-        {
-            workspace.store_receipt(context, receipt.as_ref(), &reply, session.batch.bytes_max);
+        if session.workspace.draft().written_bytes() > written_bytes || context.in_doubt_since_ms.is_some() {
+            session.workspace.store_receipt(context, receipt.as_ref(), &reply, session.batch.bytes_max);
         }
         reply
     }
 
-    /// Runs the durable steps of a transaction across stores. They need no receipt.
+    /// Runs the steps of a transaction across stores. They need no receipt.
     fn run_transaction(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
         // The functions may come from another group. If that does not respond, the attempt fails and not the script, or
         // a SQL source would reject the transaction.
@@ -202,9 +185,9 @@ impl Engine {
         let function = for_each_command(session.batch, |it, _| if is_function(it) { Break(()) } else { Continue(()) });
         if function.is_some()
             && let Err(error) = self.current_catalog(session)
-            && session.store.failure().is_none()
+            && session.workspace.failure().is_none()
         {
-            session.store.fail(Failure::Unavailable(error));
+            session.workspace.fail(Failure::Unavailable(error));
             return Reply::default();
         }
         self.run_batch(session, context)
@@ -247,7 +230,7 @@ impl Engine {
         match context.rejected {
             _ if !batch.multi => {}
             Some(_) => return Reply::rejected(&context.rejection),
-            None if batch.has(Flags::DENYOOM) && !session.perform_evictions() => return Reply::rejected(Error::OOM),
+            None if batch.has(Flags::DENYOOM) && !session.has_capacity() => return Reply::rejected(Error::OOM),
             None if !session.watches_hold() => return Reply::with_status(Status::WatchFailed),
             None => {}
         }
@@ -256,10 +239,8 @@ impl Engine {
         for_each_command(batch, |command, args| {
             let out = &mut Writer::new(&mut bytes, if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
             session.position = ends.len();
-            if let Store::Durable(workspace) = session.store
-                && (ends.is_empty() || !batch.multi)
-            {
-                workspace.begin_request(batch);
+            if ends.is_empty() || !batch.multi {
+                session.workspace.begin_request(batch);
             }
             let rejection = context.rejected.filter(|position| *position == ends.len() as u64);
             match rejection {
@@ -269,7 +250,7 @@ impl Engine {
             }
             ends.push(bytes.len() as u64);
             let has_enough = rejection.is_some() || bytes.len() >= OUTPUT_PAUSE_BYTES || session.should_yield();
-            if has_enough && !batch.multi || session.store.failure().is_some() { Break(()) } else { Continue(()) }
+            if has_enough && !batch.multi || session.workspace.failure().is_some() { Break(()) } else { Continue(()) }
         });
         Reply { bytes: bytes.into(), ends, ..Reply::default() }
     }
@@ -286,8 +267,8 @@ impl Engine {
         };
         result.unwrap_or_else(|error| out.error(error));
         // A script that was killed must not restart, even if the keyspace was recalled too.
-        if let (Some(reason), None | Some(Failure::Recalled)) = (session.control.end(), session.store.failure()) {
-            session.store.fail(Failure::Rejected(reason));
+        if let (Some(reason), None | Some(Failure::Recalled)) = (session.control.end(), session.workspace.failure()) {
+            session.workspace.fail(Failure::Rejected(reason));
         }
         self.runtime.collect_garbage();
     }

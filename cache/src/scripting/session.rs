@@ -1,36 +1,26 @@
 //! Checks and runs the commands of one job: those that its scripts call, and the others in the same `MULTI`.
-//!
-//! A round's `Store` is either the owner's memory-class keyspace, or the borrowed durable keyspace, whose writes go
-//! through the log afterwards.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::draft::{CallOrigin, Draft};
+use super::draft::CallOrigin;
 use super::report::Reporter;
 use super::runtime::header::ScriptFlags;
-use super::runtime::{Control, Host, KILLED};
-use super::workspace::{Failure, Workspace};
+use super::runtime::{Control, Host};
+use super::workspace::Workspace;
 use super::{ScriptHost, ServerCommand};
 use crate::messages::{Context, Denied, Mode, Publication};
 use crate::model::acl::{Denial, PackedRules, Rules};
 use crate::model::error::{Error, Result, SCRIPT_DENIED};
 use crate::model::slot::has_several_slots;
 use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
-use crate::{Batch, Call, Classes, Command, DATABASES, Flags, Keyspace, Watch, Writer, slot};
-
-/// The keys of a round.
-#[derive(Debug)]
-pub(crate) enum Store {
-    Memory(Box<Keyspace>),
-    Durable(Box<Workspace>),
-}
+use crate::{Batch, Call, Command, DATABASES, Flags, Writer, slot};
 
 pub(super) struct Session<'a> {
     pub(super) host: &'a mut dyn ScriptHost,
-    pub(super) store: &'a mut Store,
+    pub(super) workspace: &'a mut Workspace,
     pub(super) control: &'a Arc<Control>,
     pub(super) batch: &'a Batch,
     pub(super) group: GroupId,
@@ -69,41 +59,18 @@ struct Script {
     reports_other_slots: bool,
 }
 
-impl Store {
-    pub(crate) fn failure(&self) -> Option<&Failure> {
-        if let Self::Durable(workspace) = self { workspace.failure.as_ref() } else { None }
-    }
-
-    pub(super) fn fail(&mut self, failure: Failure) {
-        if let Self::Durable(workspace) = self {
-            workspace.failure = Some(failure);
-        }
-    }
-
-    fn classes(&self) -> Classes {
-        match self {
-            Self::Memory(keyspace) => keyspace.classes,
-            Self::Durable(workspace) => workspace.classes,
-        }
-    }
-}
-
 impl<'a> Session<'a> {
     pub(super) fn new(
         host: &'a mut dyn ScriptHost,
-        store: &'a mut Store,
+        workspace: &'a mut Workspace,
         control: &'a Arc<Control>,
         batch: &'a Batch,
         context: &Context,
     ) -> Self {
         Self {
-            now_ms: if let Store::Durable(workspace) = store {
-                workspace.draft().now_ms()
-            } else {
-                host.read().unix_ms
-            },
+            now_ms: workspace.draft().now_ms(),
             host,
-            store,
+            workspace,
             control,
             batch,
             group: GroupId::default(),
@@ -126,27 +93,20 @@ impl<'a> Session<'a> {
 
     /// Whether the round should end before the next command that can wait.
     pub(super) fn should_yield(&self) -> bool {
-        let is_large = |draft: &Draft| draft.entry_bytes() > ROUND_BYTES || draft.has_much_work();
-        matches!(&self.store, Store::Durable(workspace) if is_large(workspace.draft()))
-            || self.store.failure().is_some()
+        self.workspace.failure().is_some()
+            || self.workspace.draft().entry_bytes() > ROUND_BYTES
+            || self.workspace.draft().has_much_work()
             || self.host.read().now >= self.ends_at
     }
 
-    /// See [`Keyspace::perform_evictions`]. As in Redis, there is never space if the request alone exceeds the limit.
-    pub(super) fn perform_evictions(&mut self) -> bool {
-        if (1..self.batch.commands.len() as u64).contains(&self.bytes_max()) {
-            return false;
-        }
-        if let Store::Memory(keyspace) = self.store { keyspace.perform_evictions() } else { !self.exceeds_limit_by(0) }
+    /// Whether data may be added. As in Redis, there is never space if the request alone exceeds the limit.
+    pub(super) fn has_capacity(&self) -> bool {
+        let is_too_large = (1..self.batch.commands.len() as u64).contains(&self.batch.bytes_max);
+        !is_too_large && !self.exceeds_limit_by(0)
     }
 
     pub(super) fn watches_hold(&mut self) -> bool {
-        match self.store {
-            Store::Memory(keyspace) => self.batch.watches.iter().all(|Watch { db, key, version }| {
-                keyspace.version(*db as u8 % DATABASES, key, self.now_ms) == *version
-            }),
-            Store::Durable(workspace) => workspace.watch(&self.batch.watches),
-        }
+        self.workspace.watch(&self.batch.watches)
     }
 
     /// Without `flags` a script is not rejected as a whole, and may use keys of several slots.
@@ -156,7 +116,7 @@ impl<'a> Session<'a> {
             (self.mode == Mode::Cluster, flags.is_some() && !has(ScriptFlags::NO_WRITES));
         self.script = Script {
             is_read_only: is_read_only || has(ScriptFlags::NO_WRITES),
-            is_out_of_memory: !has(ScriptFlags::ALLOW_OOM) && !self.perform_evictions(),
+            is_out_of_memory: !has(ScriptFlags::ALLOW_OOM) && !self.has_capacity(),
             has_written: false,
             stays_in_slot: is_cluster && flags.is_some() && !has(ScriptFlags::ALLOW_CROSS_SLOT),
             slot: keys.first().copied().map(slot),
@@ -179,16 +139,7 @@ impl<'a> Session<'a> {
         match (command.name, args) {
             _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
             _ if command.may_change_keyspace() && !self.may_write => out.error(Error::OOM),
-            _ if command.is_data() => match self.store {
-                Store::Memory(keyspace) => {
-                    keyspace.no_touch = self.batch.no_touch;
-                    keyspace.in_script = self.origin == CallOrigin::Script;
-                    keyspace.execute(call, out);
-                    keyspace.in_script = false;
-                    keyspace.no_touch = false;
-                }
-                Store::Durable(workspace) => workspace.execute(call, self.origin, out),
-            },
+            _ if command.is_data() => self.workspace.execute(call, self.origin, out),
             ("select", [_, index]) => self.select(index, out),
             ("ping", [_]) => out.simple("PONG"),
             ("time", _) => {
@@ -209,16 +160,10 @@ impl<'a> Session<'a> {
     }
 
     fn select(&mut self, index: &[u8], out: &mut Writer<'_>) {
-        let classes = self.store.classes();
         match Mode::Standalone.database(index) {
-            Ok(db) if classes.of(db) == classes.of(self.db) => {
+            Ok(db) => {
                 self.db = db;
                 out.ok();
-            }
-            // Redis never rejects this, so a script that ignores the error would continue in the wrong database.
-            Ok(_) => {
-                self.control.fail(BOTH_CLASSES);
-                out.error(BOTH_CLASSES);
             }
             Err(error) => out.error(error),
         }
@@ -235,16 +180,8 @@ impl<'a> Session<'a> {
     }
 
     fn exceeds_limit_by(&self, margin: u64) -> bool {
-        let used_bytes = match &self.store {
-            Store::Memory(keyspace) => keyspace.used_bytes(),
-            Store::Durable(workspace) => workspace.used_bytes(),
-        };
-        self.bytes_max() != 0 && used_bytes > self.bytes_max().saturating_add(margin)
-    }
-
-    /// The limit of the memory class depends on the other groups that its owner leads, which a member does not know.
-    fn bytes_max(&self) -> u64 {
-        if let Store::Memory(keyspace) = &self.store { keyspace.bytes_max() } else { self.batch.bytes_max }
+        let bytes_max = self.batch.bytes_max;
+        bytes_max != 0 && self.workspace.used_bytes() > bytes_max.saturating_add(margin)
     }
 
     /// Performs Redis' checks for a command that a script calls, in Redis' order.
@@ -279,11 +216,7 @@ impl<'a> Session<'a> {
         if command.stream_read(args).is_some() && command.may_block(args) {
             return Err(format!("ERR {} command is not allowed with BLOCK option from scripts", command.name).into());
         }
-        // A durable write can be undone until the commit, so such a script can always be stopped.
-        let is_first_write = command.is_write() && !std::mem::replace(&mut script.has_written, true);
-        if is_first_write && matches!(self.store, Store::Memory(_)) && !self.control.begin_writing() {
-            return Err(Error::new(KILLED));
-        }
+        script.has_written |= command.is_write();
         Ok(())
     }
 
@@ -319,7 +252,7 @@ impl Host for Session<'_> {
         self.execute(command, args, out);
         self.origin = CallOrigin::Direct;
         self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
-        if self.store.failure().is_some() {
+        if self.workspace.failure().is_some() {
             self.control.interrupt();
         }
     }
@@ -344,8 +277,6 @@ impl Host for Session<'_> {
     }
 }
 
-const BOTH_CLASSES: &str =
-    "UNSUPPORTED a script cannot use both memory databases (--cache-memory-databases) and durable databases";
 const ROUND_BYTES: usize = 1 << 20;
 const PUBLISHED_BYTES_MAX: usize = 32 << 20;
 const LOGGED_LINES_MAX: usize = 1000;

@@ -1,4 +1,4 @@
-//! A round's access to durable keys: it borrows the keyspace of this member's replica, and prepares the commit.
+//! A round's access to keys: it borrows the keyspace of this member's replica, and prepares the commit.
 //!
 //! The commands run in a [`Draft`], which undoes them at the end and leaves the commit: one log entry with their
 //! writes. A round may need several attempts, and borrows the keyspace for each.
@@ -12,7 +12,7 @@ use crate::messages::{Context, DurableRequest, DurableResult, Reply};
 use crate::model::error::Error;
 use crate::model::partition::SlotSet;
 use crate::store::durable::RequestLimit;
-use crate::{Batch, Call, Classes, Command, DATABASES, Loan, Protocol, SLOTS, Watch, Writer};
+use crate::{Batch, Call, Command, DATABASES, Loan, Protocol, Watch, Writer};
 
 #[derive(Debug)]
 pub(crate) struct Workspace {
@@ -20,7 +20,6 @@ pub(crate) struct Workspace {
     /// The owner's slots, or `None` for all. While slots move, the replica may have others, and rejects the commit.
     slots: Option<SlotSet>,
     slots_digest: u64,
-    pub(super) classes: Classes,
     limit: RequestLimit,
     /// The number of earlier attempts that ended in a conflict or a recall.
     pub(crate) failures: u32,
@@ -50,12 +49,11 @@ pub(crate) enum Failure {
 }
 
 impl Workspace {
-    pub(crate) fn new(group: GroupId, slots: SlotSet, classes: Classes, limit: RequestLimit, failures: u32) -> Self {
+    pub(crate) fn new(group: GroupId, slots: Option<SlotSet>, limit: RequestLimit, failures: u32) -> Self {
         Self {
             group,
-            slots_digest: slots.digest(),
-            slots: (slots.count() < SLOTS.into()).then_some(slots),
-            classes,
+            slots_digest: slots.as_ref().map_or(SlotSet::DIGEST_OF_ALL, SlotSet::digest),
+            slots,
             limit,
             failures,
             is_always_logged: false,
@@ -64,6 +62,14 @@ impl Workspace {
             failure: None,
             commit: None,
         }
+    }
+
+    pub(super) const fn failure(&self) -> Option<&Failure> {
+        self.failure.as_ref()
+    }
+
+    pub(super) fn fail(&mut self, failure: Failure) {
+        self.failure = Some(failure);
     }
 
     /// Begins an attempt. It waits until the replica has applied the cache's entries that are in flight.

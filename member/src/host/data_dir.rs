@@ -262,7 +262,7 @@ pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
 fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Result<Identity> {
     let names = disk.list("")?;
     // Data without an identity has lost that file, or retiring it was interrupted.
-    let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
+    let ours = [layout::WAL, layout::GROUPS, layout::MQ];
     if !is_restored && names.iter().any(|name| ours.contains(&name.as_str())) {
         let aside = layout::retire(disk, random_id()?)?;
         tracing::error!(aside, "the data has no identity file, so it was moved aside; rejoining with a new disk ID");

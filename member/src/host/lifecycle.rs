@@ -50,8 +50,8 @@ use crate::system::{UserEvent, UserStore};
 
 /// How long a shutdown waits for leadership transfers and running requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a shutdown waits while a hosted service copies its data to another member.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a shutdown waits while a hosted service hands over to another member.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -194,7 +194,7 @@ impl Lifecycle {
     /// Forms or joins the cluster if that is still needed, opens the data directory, and starts the member.
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
         self.check_archive().await?;
-        let Host { settings, stores, disk, identity, member_client, services, metrics, .. } = &mut self.host;
+        let Host { settings, stores, disk, identity, member_client, metrics, .. } = &mut self.host;
         data_dir::record_stores(disk, identity, stores)?;
         let (responder, mut announcements) = Responder::new(identity, Arc::clone(member_client));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
@@ -241,9 +241,6 @@ impl Lifecycle {
         } else {
             formed
         };
-        for service in services {
-            service.load(Arc::clone(disk)).await;
-        }
         self.serve(driver, &responder, formed, stored)
     }
 
@@ -405,8 +402,8 @@ impl Lifecycle {
         let began = Instant::now();
         while driver.exit().is_none() {
             let is_drained = *self.signals.drained.borrow();
-            // The service that is furthest from done decides. It may be done (`Idle`), be copying its data to another
-            // member (`Busy`), or find no member that accepts it (`Stranded`).
+            // The service that is furthest from done decides. It may be done (`Idle`), be handing over to another
+            // member (`Busy`), or find no member that is ready (`Stranded`).
             let mut departure = Departure::Idle;
             for service in &self.host.services {
                 departure = departure.max(service.departure().await);
@@ -444,7 +441,7 @@ impl Lifecycle {
             let _late = timeout(CLOSE_TIMEOUT, closed).await;
         }
         for service in &mut self.host.services {
-            service.close(graceful.then(|| Arc::clone(&self.host.disk))).await;
+            service.close().await;
         }
 
         let mut exit = None;

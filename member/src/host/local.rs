@@ -299,8 +299,6 @@ struct KillSwitch(Arc<Notify>);
 
 #[async_trait]
 impl HostedService for KillSwitch {
-    async fn load(&mut self, _: Arc<dyn Disk>) {}
-
     async fn failure(&self) -> String {
         self.0.notified().await;
         "an injected crash".into()
@@ -312,7 +310,7 @@ impl HostedService for KillSwitch {
         Departure::Idle
     }
 
-    async fn close(&mut self, _: Option<Arc<dyn Disk>>) {}
+    async fn close(&mut self) {}
 }
 
 struct TempDir(PathBuf);

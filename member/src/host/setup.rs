@@ -254,7 +254,7 @@ impl Host {
     /// Aborts the startup. When it returns, the ports are closed and the directory is unlocked.
     pub async fn abandon(mut self) {
         for service in &mut self.services {
-            service.close(None).await;
+            service.close().await;
         }
         self.member_client.close();
         self.servers.shutdown().await;
@@ -267,12 +267,9 @@ impl fmt::Debug for Host {
     }
 }
 
-/// A part of the process that holds data outside the log, and so takes part in the member's start and shutdown.
+/// A part of the process that serves clients outside the log, and so takes part in the member's shutdown.
 #[async_trait]
 pub trait HostedService: Send + Sync {
-    /// Reads what [`Self::close`] has saved. The member starts after this.
-    async fn load(&mut self, disk: Arc<dyn Disk>);
-
     /// Completes with the reason if the service has failed. The member then stops as after a panic.
     async fn failure(&self) -> String;
 
@@ -282,19 +279,19 @@ pub trait HostedService: Send + Sync {
     /// Returns the progress of the service's handover. It is polled every few milliseconds during a graceful shutdown.
     async fn departure(&self) -> Departure;
 
-    /// Stops all work of the service. It gets the disk only if the shutdown is graceful, and must not keep it.
-    async fn close(&mut self, disk: Option<Arc<dyn Disk>>);
+    /// Stops all work of the service.
+    async fn close(&mut self);
 }
 
-/// The progress of a [`HostedService`] in handing its data over to another member.
+/// The progress of a [`HostedService`] in handing over to another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Departure {
     /// Nothing is left to hand over.
     #[default]
     Idle,
-    /// A copy is in progress. The shutdown waits up to five minutes.
+    /// A handover is in progress. The shutdown waits up to 30 seconds.
     Busy,
-    /// No member accepts the data, so the member stops without transferring its leadership.
+    /// No other member is ready, so this one stops without transferring its leadership.
     Stranded,
 }
 

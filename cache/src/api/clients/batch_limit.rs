@@ -2,7 +2,7 @@
 //!
 //! A connection has one batch in flight, which keeps its commands in order whatever happens to that batch. A second one
 //! could not know the progress of the first, which may end early or be rejected because of a locked key. So a long
-//! pipeline of the durable class saves round trips by using large batches.
+//! pipeline saves round trips by using large batches.
 //!
 //! The commands after an early end are resent and logged again. The limit therefore falls to what the last batch
 //! completed, and doubles after each complete batch. That keeps the waste proportional to the work.

@@ -1,4 +1,4 @@
-//! Commands that block on durable keys, such as `BRPOP`: how they block and are woken.
+//! Commands that block on keys, such as `BRPOP`: how they block and are woken.
 //!
 //! The log never blocks. If an attempt at a blocking command finds nothing, the command sleeps on its client's member,
 //! in the wait queue of each of its keys. A signal makes it retry. It is then dispatched like a new command, so

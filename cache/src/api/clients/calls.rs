@@ -21,50 +21,46 @@ use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
 use super::progress::{CommandKind, PendingCommand, Progress, Sent, SentPipeline, Stop};
+use super::route::Route;
 
+use crate::Batch;
 use crate::leader::router::unavailable;
 use crate::messages::{
     Action, ClientKind, ConnectionId, DurableRequest, FIRST_GROUP, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK,
     ToOwner,
 };
 use crate::model::error::{ErrorCode, LOADING};
-use crate::{Batch, Class};
 
 impl Clients {
     /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
     pub(super) fn call_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
-        if let Some(reply) = conn.pending.reply(Class::Memory) {
+        if let Some(reply) = conn.pending.reply(Route::PubSub) {
             return accepted(reply);
         }
         self.require_leader(conn)?;
         self.require_link_capacity(conn, &batch)?;
 
-        self.tracking.begin_call(&batch);
-        let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
         let writes = action == Action::Write;
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: batch.request_bytes() }));
         if self.router.by_group[conn.pending.group].owner.is_none() {
             self.counters.forwarded += 1;
         }
 
-        let job = Job {
-            call,
-            action: action.into(),
-            batch,
-            watch_epoch: conn.watch_epoch,
-            waited_ms,
-            earlier_calls: conn.unknown_writes.calls.clone(),
-            layout_version: self.router.layout.version,
-            ..Job::default()
-        };
+        let job =
+            Job { call, action: action.into(), batch, layout_version: self.router.layout.version, ..Job::default() };
         self.router.send_to_owner(conn.pending.group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
 
-    /// Like [`Self::call_owner`], for the durable class.
+    /// Like [`Self::call_owner`], for a batch of `PUBLISH` and `PUBSUB`.
+    pub(super) fn call_pubsub(&mut self, conn: &mut Connection, batch: Batch, publishes: bool) -> Result<Reply, Stop> {
+        self.call_owner(conn, if publishes { Action::Write } else { Action::Read }, batch)
+    }
+
+    /// Like [`Self::call_owner`], for a request to the log.
     pub(super) fn call_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
         let may_share = mem::take(&mut conn.pending.may_share);
-        if let Some(reply) = conn.pending.reply(Class::Durable) {
+        if let Some(reply) = conn.pending.reply(Route::Log) {
             return accepted(reply);
         }
         self.require_leader(conn)?;
@@ -127,20 +123,20 @@ impl Clients {
         group != FIRST_GROUP || self.router.by_group[group].leader == Some(self.router.settings.node)
     }
 
-    /// Queries the groups sequentially and returns all replies. A command can do so once for each class.
+    /// Queries the groups sequentially and returns all replies. A command can do so once for each route.
     ///
     /// After each wait the handler runs again from the start, and finds the earlier replies in [`PendingCommand`].
     pub(super) fn call_each(
         &mut self,
         conn: &mut Connection,
-        class: Class,
+        route: Route,
         groups: impl IntoIterator<Item = GroupId>,
         call_batch: impl Fn(&mut Self, &mut Connection) -> Result<Reply, Stop>,
     ) -> Result<Vec<Reply>, Stop> {
         let mut replies = Vec::new();
         for group in groups {
             conn.pending.group = group;
-            conn.pending.select_reply(class, group);
+            conn.pending.select_reply(route, group);
             replies.push(call_batch(self, conn)?);
         }
         Ok(replies)
@@ -160,12 +156,12 @@ impl Clients {
         conn.pending.withholds_output = true;
         let barrier =
             |clients: &mut Self, conn: &mut Connection| clients.call_owner(conn, Action::Barrier, Batch::default());
-        self.call_each(conn, Class::Memory, Vec::from_iter(self.followed_groups()), barrier)?;
+        self.call_each(conn, Route::PubSub, Vec::from_iter(self.followed_groups()), barrier)?;
         Ok(())
     }
 
     pub(super) fn has_leader(&self, group: GroupId) -> bool {
-        self.router.reachable_leader(group).is_some() && !self.router.awaits_first_owner()
+        self.router.reachable_leader(group).is_some()
     }
 
     /// Makes the command wait until a leader is reachable, and rejects it once it is overdue.
@@ -224,7 +220,7 @@ impl Clients {
     /// kept for the handler, which runs again.
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
-            Status::ReplyLost => return self.close_in_doubt(conn),
+            Status::Unknown => return self.close_in_doubt(conn),
             Status::TryAgain => {
                 conn.pending.rejected_at = Some(conn.pending.routed_at);
                 // One locked key stops a whole batch, and a short one is less likely to have any.
@@ -233,8 +229,6 @@ impl Clients {
             _ => {}
         }
         if matches!(reply.status(), Status::NotRun | Status::TryAgain) {
-            // Nothing has run. If the reply has bytes, they are a blocking command's request for its later attempts.
-            conn.pending.rewrite(&reply.bytes);
             return self.retry_call(conn);
         }
         if self.intercept_script_reply(conn, &reply) {
@@ -253,11 +247,10 @@ impl Clients {
             conn.pending.kind = CommandKind::Single;
             self.reply_to_pipeline(conn, pipeline, &reply);
         } else {
-            let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
-            // Scripts always run at the owner, even those of the durable class.
-            let class = conn.pending.script.take().map_or(class, |script| script.class);
-            conn.pending.gathered.epochs.insert(conn.pending.group, self.router.by_group[conn.pending.group].epoch);
-            conn.pending.gathered.replies.push((class, conn.pending.selected(class), reply));
+            // Scripts run at the owner, but their route is that of keys.
+            let had_scripts = conn.pending.script.take().is_some();
+            let route = if matches!(ended, Progress::AtOwner(_)) && !had_scripts { Route::PubSub } else { Route::Log };
+            conn.pending.gathered.replies.push((route, conn.pending.selected(route), reply));
         }
     }
 
@@ -296,11 +289,11 @@ impl Clients {
             if let Progress::AtOwner(sent) = conn.progress
                 && conn.pending.group == group
             {
-                // The write may have run, so it can no longer be rejected. The next owner knows whether it has.
+                // The write may have run, so it can no longer be rejected. A script's retry finds its receipt. `PUBLISH` runs
+                // again, and subscribers that may have its message already are disconnected by then.
                 if sent.writes {
                     conn.pending.in_doubt = true;
                     conn.pending.overdue = false;
-                    conn.unknown_writes.add(sent.call, conn.pending.pipeline_len());
                 }
                 clients.retry_call(conn);
             }
@@ -342,7 +335,6 @@ impl Clients {
         if conn.tracker.is_some() {
             self.tracking.end_command(conn);
         }
-        conn.unknown_writes.on_command_finished();
 
         while let Some(report) = conn.pending.reports.pop() {
             self.record_scripts(conn, report);
@@ -397,10 +389,7 @@ impl Clients {
             }
             Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => must_unblock || (overdue && !in_doubt),
             Progress::AtOwner(sent) if silence > DOUBT_WAIT && sent.writes => return self.close_in_doubt(conn),
-            Progress::AtOwner(sent) if must_unblock && sent.writes && silence >= SUSPECT_AFTER => {
-                return self.close_in_doubt(conn);
-            }
-            Progress::AtOwner(sent) if must_unblock || (overdue && !in_doubt && !conn.pending.is_blocking()) => {
+            Progress::AtOwner(sent) if overdue && !in_doubt => {
                 // Only the owner knows whether the job has run. If it has not, the response is `NotRun`.
                 if !conn.pending.overdue {
                     conn.pending.overdue = true;
@@ -514,12 +503,11 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 /// name, after 3 s. Redisson still gets [`SCRIPT_WAIT`], because it cannot be distinguished from the job queues that
 /// need it.
 fn wait_limit(conn: &Connection) -> Nanos {
-    let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {
         _ if conn.client.kind == ClientKind::TypedClient => SHORT_TIMEOUT,
         "redis-rs" if conn.client.mode == Mode::Standalone => SHORT_TIMEOUT,
         name if name.starts_with("Glide") => SHORT_TIMEOUT,
-        _ if is_durable_script && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,
+        _ if conn.pending.script.is_some() && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,
         "" => Nanos::from_millis(2500),
         _ => Nanos::from_secs(4),
     }
@@ -527,7 +515,7 @@ fn wait_limit(conn: &Connection) -> Nanos {
 
 /// The timeout for clients whose library has a short timeout of its own.
 const SHORT_TIMEOUT: Nanos = Nanos::from_millis(200);
-/// The timeout for a durable script that has found its leader. It may be behind a long script, which runs for up to 5 s
+/// The timeout for a script that has found its leader. It may be behind a long script, which runs for up to 5 s
 /// before others get `BUSY`, and whose commit then takes about as long.
 const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);
 /// The timeout for an optional result.

@@ -11,11 +11,11 @@ use triune_transport::Nanos;
 use super::ANONYMOUS_BYTES_MAX;
 use super::batch_limit::BatchLimit;
 use super::login::Login;
-use super::progress::{EarlyReplies, PendingCommand, Progress, UnknownWrites};
+use super::progress::{EarlyReplies, PendingCommand, Progress};
 use crate::messages::{Client, ClientKind, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
-use crate::{Batch, Class, Classes, Command, Parser, Protocol, Splices, Writer};
+use crate::{Batch, Command, Parser, Protocol, Splices, Writer};
 
 /// One client of this member.
 #[derive(Debug)]
@@ -44,8 +44,7 @@ pub(crate) struct Connection {
     pub(super) parser: Parser,
     pub(super) progress: Progress,
     pub(super) pending: PendingCommand,
-    pub(super) unknown_writes: UnknownWrites,
-    /// The limit on the next batch of the durable class.
+    /// The limit on the next batch for the log.
     pub(super) batch_limit: BatchLimit,
     pub(super) early_replies: EarlyReplies,
     pub(super) output: Vec<u8>,
@@ -60,8 +59,6 @@ pub(crate) struct Connection {
     pub(super) protocol: Protocol,
     pub(super) reply_mode: ReplyMode,
     pub(super) db: u8,
-    /// The classes of the databases, by which the current command is routed.
-    pub(super) classes: Classes,
     /// The database at the start. On the cluster port, clients know it as database 0.
     pub(super) initial_db: u8,
     pub(super) name: String,
@@ -82,10 +79,6 @@ pub(crate) struct Connection {
     pub(super) multi: Option<Multi>,
     pub(super) watches: Vec<Watched>,
     pub(super) watched_key_bytes: usize,
-    /// The term of the first memory-class watch. Versions of different terms are not comparable.
-    pub(super) watch_epoch: Option<u64>,
-    /// Whether a watched key has changed its class since `WATCH`, which makes `EXEC` fail.
-    pub(super) has_invalid_watch: bool,
     pub(super) subscriptions: Subscriptions,
 }
 
@@ -141,7 +134,6 @@ impl Connection {
             parser: Parser::default(),
             progress: Progress::Ready,
             pending: PendingCommand::default(),
-            unknown_writes: UnknownWrites::default(),
             batch_limit: BatchLimit::LONG,
             early_replies: EarlyReplies::default(),
             output: Vec::new(),
@@ -152,7 +144,6 @@ impl Connection {
             protocol: Protocol::Resp2,
             reply_mode: ReplyMode::On,
             db,
-            classes: Classes::default(),
             initial_db: db,
             name: String::new(),
             library: String::new(),
@@ -165,8 +156,6 @@ impl Connection {
             multi: None,
             watches: Vec::new(),
             watched_key_bytes: 0,
-            watch_epoch: None,
-            has_invalid_watch: false,
             subscriptions: Subscriptions::default(),
         }
     }
@@ -219,45 +208,14 @@ impl Connection {
         Writer::new(&mut self.output, self.protocol)
     }
 
-    /// Like [`Self::reply`], but a large string is not copied.
-    pub(super) fn reply_with_splices(&mut self) -> Writer<'_> {
-        Writer::new(&mut self.output, self.protocol).with_splices(Some(&mut self.splices))
-    }
-
     /// The size of the output as the client gets it.
     pub(super) fn output_bytes(&self) -> usize {
         self.output.len() + self.splices.bytes()
     }
 
-    /// Removes the replies from the offset `start` of `output` on, and returns them.
-    pub(super) fn split_output(&mut self, start: usize) -> Vec<u8> {
-        let splices = self.splices.slice(start..self.output.len());
-        self.splices.truncate(start);
-        splices.flatten(self.output.split_off(start))
-    }
-
     /// Whether the client is limited to a few commands, because RESP2 cannot tell a reply from a message.
     pub(super) fn is_resp2_subscriber(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
-    }
-
-    pub(super) fn class(&self) -> Class {
-        self.classes.of(self.db)
-    }
-
-    /// The first database of the class, or 0 for a batch without keys in a class without databases.
-    pub(super) fn any_database(&self, class: Class) -> u8 {
-        self.classes.databases(class).next().unwrap_or(0)
-    }
-
-    /// Routes further commands by `classes`. A command of which a part has run keeps the old ones.
-    #[inline]
-    pub(super) fn adopt_classes(&mut self, classes: Classes) {
-        if self.classes != classes && !self.pending.has_run() {
-            let has_changed = |watch: &Watched| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
-            self.has_invalid_watch |= self.watches.iter().any(has_changed);
-            self.classes = classes;
-        }
     }
 
     /// Creates a batch of `commands` with this connection's database and options.
@@ -270,9 +228,6 @@ impl Connection {
             revision: Batch::REVISION,
             no_touch: self.no_touch,
             tracker: self.tracker,
-            // The receiver rejects a batch if it was routed by stale classes. `None` skips that check once a part of
-            // the command has run: the second part has no keys, and cannot be routed again.
-            memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),
             ..Batch::default()
         }
     }
@@ -280,13 +235,11 @@ impl Connection {
     pub(super) fn unwatch(&mut self) {
         self.watches = Vec::new();
         self.watched_key_bytes = 0;
-        self.watch_epoch = None;
-        self.has_invalid_watch = false;
     }
 
-    /// Whether a durable script may have committed. The client must then get no error, which would say that it has not.
+    /// Whether a script may have committed. The client must then get no error, which would say that it has not.
     pub(super) fn has_script_in_doubt(&self) -> bool {
-        self.pending.in_doubt && self.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable)
+        self.pending.in_doubt && self.pending.script.is_some()
     }
 }
 

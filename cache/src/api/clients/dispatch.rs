@@ -1,12 +1,9 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
-//! Consecutive commands with the same destination are handled together, in one of two ways:
-//!
-//! - **In place**, if this member owns their keys in the memory class. They run straight from the input buffer into the
-//!   output buffer, and the lease is checked once more at the end.
-//! - **As one batch**, which goes to the owner or through the log. The connection waits, and its commands stay in the
-//!   input until they have their replies. See `calls`, and `batch_limit` for its size. `transactions` makes one batch
-//!   of several `MULTI` blocks, and `reordering` one of commands that are not consecutive.
+//! Consecutive commands with the same destination form one batch, which goes through the log or to the group's owner.
+//! The connection waits, and its commands stay in the input until they have their replies. See `calls`, and
+//! `batch_limit` for the size of a batch. `transactions` makes one batch of several `MULTI` blocks, and `reordering` one
+//! of commands that are not consecutive.
 //!
 //! Commands that concern only the connection or the server run in `commands/`.
 
@@ -18,18 +15,17 @@ use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
 use super::access::{calls_user_table, needs_current_users};
-use super::activity::{CompletedCommand, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
-use super::progress::{CommandKind, Progress, Sent, SentPipeline, Stage, Stop};
+use super::progress::{CommandKind, Progress, SentPipeline, Stage, Stop};
 use super::reordering::is_reorderable;
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
-use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
+use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::queues_of;
-use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
+use crate::{Batch, Command, Flags, Parser, encode_request};
 
 impl Clients {
     /// Runs commands until the input is used up, the output is full, or a command has to wait.
@@ -58,17 +54,13 @@ impl Clients {
 
             conn.pending.overdue |= overdue;
             conn.pending.check_generation(self.router.layout.generation());
-            conn.adopt_classes(self.router.layout.classes());
             // Before a login the parser accepts only small requests. A command that has begun must still parse again,
             // even if its user has lost the login meanwhile. The member's own program is trusted, and gets `NOAUTH`.
             parser.before_login = conn.login.is_none() && !conn.client.kind.is_embedded() && !conn.pending.has_run();
             parser.accepts_tokens = self.users.subjects.is_some();
             conn.check_token_expiry(self.router.time.now, Nanos::ZERO);
 
-            let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
-            if consumed == 0 && conn.progress.is_ready() {
-                consumed = self.run_next(clock, conn, &mut parser, &input);
-            }
+            let consumed = self.run_next(clock, conn, &mut parser, &input);
             if consumed == 0 {
                 // A transaction may wait after its commands are recorded. They must not join another client's batch.
                 self.end_batch(conn, self.router.time.now, 0);
@@ -89,110 +81,6 @@ impl Clients {
         if conn.input_ended && conn.flow == Flow::Open && !awaits_reply {
             self.close(conn, Flow::Finish);
         }
-    }
-
-    /// Whether the connection's next commands may skip [`Self::run_command`], because none of its special cases
-    /// applies.
-    #[inline]
-    fn may_run_in_place(&self, conn: &Connection) -> bool {
-        // An earlier attempt at these commands got no reply, and may have run. Only a job names such attempts to the
-        // owner, which then avoids running them twice.
-        let repeats_writes = !conn.unknown_writes.calls.is_empty();
-        if self.router.owners().next().is_none() || self.users.is_outdated || repeats_writes {
-            return false;
-        }
-
-        // While a script is busy, a `SELECT` is rejected, and the next command would run in the wrong database.
-        let is_restricted = self.pause.is_some() || self.knows_busy_script();
-        let has_special_mode = conn.multi.is_some()
-            || conn.reply_mode != ReplyMode::On
-            || conn.tracker.is_some()
-            || conn.no_touch
-            || !conn.early_replies.is_empty()
-            || conn.is_resp2_subscriber();
-        conn.class() == Class::Memory && !is_restricted && !has_special_mode
-    }
-
-    /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
-    ///
-    /// All commands of one run belong to the same group, so that one check of its lease covers their replies.
-    fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        if !self.may_run_in_place(conn) {
-            return 0;
-        }
-
-        let mut consumed = 0;
-        let mut writes = false;
-        let output_start = conn.output.len();
-        let earlier_output_bytes = conn.output_bytes();
-        let began_at = self.router.time.now;
-        let mut chosen = None;
-        let mut prefetched = 0;
-        // A quick (short string) command is only counted, not timed individually. 0 disables that.
-        let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
-        while let Some(rest @ [_, ..]) = input.get(consumed..)
-            && conn.output_bytes() < OUTPUT_PAUSE_BYTES
-            && let Ok(Some(request)) = parser.parse(rest)
-            && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
-            && let Ok(group) = locate(&self.router.layout.map, command, &request)
-            // The first command chooses the group, and the run ends at a command for another one.
-            && *chosen.get_or_insert(group) == group
-            && let Some(owner) = &mut self.router.by_group[group].owner
-        {
-            // In a pipeline, prefetch the keys of the next commands while this one runs.
-            if consumed >= prefetched && request.consumed < rest.len() {
-                prefetched = consumed + owner.values().map_or(0, |values| values.prefetch_requests(conn.db, rest));
-            }
-            // Quick commands share one reading of the clock. Their time must be accounted for before a slow one begins.
-            let is_quick = command.is_quick() && request.consumed <= quick_bytes_max;
-            let start = conn.output.len();
-            if !is_quick && self.activity.statistics.has_untimed() {
-                self.activity.statistics.share_time(lap(&mut self.router.time, clock));
-            }
-            if consumed == 0 {
-                conn.output.reserve(OUTPUT_BYTES_PER_INPUT_BYTE * rest.len().min(1024));
-            }
-
-            let call = Call { command, args: &request, db: conn.db, now_ms: self.router.time.unix_ms, in_multi: false };
-            if !owner.run_in_place(&self.router.time, call, &mut conn.reply_with_splices()) {
-                break;
-            }
-
-            let error = error_at(&conn.output, start);
-            if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
-                self.activity.statistics.count_untimed(command);
-                self.count_if_cross_slot(conn, command, &request, false);
-                self.activity.batches.add(conn.db, command, &request, Nanos::ZERO);
-            } else {
-                let duration = lap(&mut self.router.time, clock);
-                self.record(conn, CompletedCommand { command, args: &request, error, duration, in_multi: false });
-            }
-            consumed += request.consumed;
-            writes |= command.is_write();
-            conn.last_command = command.name;
-            self.counters.commands += 1;
-        }
-
-        let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
-        self.activity.statistics.share_time(lap(&mut self.router.time, clock));
-        self.end_batch(conn, began_at, consumed + conn.output_bytes() - earlier_output_bytes);
-        if self.router.by_group[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
-            return consumed;
-        }
-        // The lease expired while the commands ran, so their replies must not be sent yet. The replies go to the owner,
-        // like those of a job, and the connection waits as for a pipeline. The commands stay in the input, in case the
-        // term ends first.
-        *parser = Parser::default();
-        conn.pending.stage = Stage::Recorded;
-        let ranges = Vec::from_iter(iter::once(0..consumed));
-        conn.pending.kind = CommandKind::Pipeline(SentPipeline { ranges, ..SentPipeline::default() });
-        conn.pending.group = group;
-
-        let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: 0 }));
-        let caller = (self.router.settings.node, call);
-        let reply = Reply::single(conn.split_output(output_start));
-        self.router.with_owner(group, |owner, _| owner.reply(caller, reply));
-        0
     }
 
     /// Handles the first command of `input`. Returns its size, or 0 if it is incomplete or waits.
@@ -230,8 +118,7 @@ impl Clients {
         // The wait of a blocking command does not count as its duration.
         let now = self.router.time.now;
         let began = if conn.pending.is_blocking() { now } else { conn.pending.started_at.unwrap_or(now) };
-        // Only a command that may be slow needs another reading of the clock. A quick one ends here if it was served
-        // from the near cache.
+        // Only a command that may be slow needs another reading of the clock.
         if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
             self.router.time = clock.read();
         }
@@ -272,11 +159,10 @@ impl Clients {
             self.send_transactions(conn, input)?;
         }
 
-        let class = match Route::of(command, conn.db, conn) {
-            Route::Here => return self.run_here(conn, command, args),
-            Route::Both => return self.flush_all(conn, args),
-            Route::To(class) => class,
-        };
+        let route = Route::of(command, conn.client.mode);
+        if route == Route::Here {
+            return self.run_here(conn, command, args);
+        }
         let group = match locate(&self.router.layout.map, command, args) {
             // A command on all keys, such as `KEYS`, visits each group.
             Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
@@ -284,19 +170,14 @@ impl Clients {
             result => self.scripting_group(command).unwrap_or(result?),
         };
         conn.pending.group = group;
-        // A hot read may be served from the near cache.
-        if class == Class::Memory && self.near_cache.read(&mut self.router, conn, command, args) {
-            self.counters.near_hits += 1;
-            return Ok(());
-        }
-        self.send_pipeline(conn, class, PipelineHead { command, args, size }, input)
+        self.send_pipeline(conn, route, PipelineHead { command, args, size }, input)
     }
 
     /// Sends the command to its owner or its log, together with the following ones that have the same destination.
     fn send_pipeline(
         &mut self,
         conn: &mut Connection,
-        class: Class,
+        route: Route,
         head: PipelineHead<'_>,
         input: &[u8],
     ) -> Result<(), Stop> {
@@ -318,14 +199,12 @@ impl Clients {
             if blocking.has_blocked {
                 blocking.signalled = false;
             }
-            if class == Class::Durable {
-                self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
-                self.router.await_keys(conn.pending.group, true);
-            }
+            self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
+            self.router.await_keys(conn.pending.group, true);
         } else if size < input.len() && self.may_extend_pipeline(conn, conn.pending.group) {
-            let is_for_log = class == Class::Durable && !pipeline.has_scripts;
+            let is_for_log = route == Route::Log && !pipeline.has_scripts;
             let limit = if is_for_log { self.durable_batch_limit(conn) } else { BatchLimit::SHORT };
-            pipeline.extend(&self.router.layout.map, conn, class, input, limit, &mut ranges);
+            pipeline.extend(&self.router.layout.map, conn, route, input, limit, &mut ranges);
         }
         conn.pending.kind = CommandKind::Pipeline(SentPipeline {
             ranges,
@@ -334,24 +213,23 @@ impl Clients {
             ..SentPipeline::default()
         });
 
+        // Each of these calls returns `Stop::Wait` or an error. `complete_call` later writes the replies of a pipeline.
         if pipeline.has_scripts {
-            // This returns `Stop::Wait`, as does `call_batch` below. `complete_call` later writes the replies of a pipeline.
-            self.call_scripts(conn, class, conn.batch(pipeline.commands))?;
-            return Ok(());
+            self.call_scripts(conn, conn.batch(pipeline.commands))?;
+        } else if route == Route::PubSub {
+            self.call_pubsub(conn, conn.batch(pipeline.commands), pipeline.writes > 0)?;
+        } else {
+            // A read is logged if a blocked pop of its key is in the log, so that it sees the result of that pop.
+            let writes = pipeline.writes > 0 || self.would_overtake_waiter(conn.db, command, args);
+            conn.pending.may_share = self.may_share(conn, &pipeline, writes);
+            let batch = Batch {
+                flags: Some(pipeline.flags),
+                no_work_limit: conn.no_work_limit,
+                accepts_splices: !writes,
+                ..conn.batch(pipeline.commands)
+            };
+            self.call_batch(conn, batch, writes)?;
         }
-        // A durable read is logged if a blocked pop of its key is in the log, so that it sees the result of that pop.
-        let writes =
-            pipeline.writes > 0 || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
-        conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
-        let flags = (class == Class::Durable).then_some(pipeline.flags);
-        let no_work_limit = conn.no_work_limit;
-        let accepts_splices = class == Class::Durable && !writes;
-        self.call_batch(
-            conn,
-            class,
-            Batch { flags, no_work_limit, accepts_splices, ..conn.batch(pipeline.commands) },
-            writes,
-        )?;
         Ok(())
     }
 
@@ -364,7 +242,7 @@ impl Clients {
         !conn.pending.needs_own_batch && wants_all_replies && needs_no_redirect
     }
 
-    /// Whether a durable pipeline may share one log entry or one read with those of other connections, as
+    /// Whether a pipeline may share one log entry or one read with those of other connections, as
     /// `group_commit` does.
     pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.
@@ -444,7 +322,7 @@ impl Clients {
         // In two cases the command is forwarded instead. While a slot changes its group, members learn of that at
         // different times, and would send the client back and forth. And if an earlier attempt got no reply, only this
         // member can find out whether it has run.
-        let must_forward = self.router.layout.is_changing_owner(slot) || !conn.unknown_writes.calls.is_empty();
+        let must_forward = self.router.layout.is_changing_owner(slot) || conn.pending.in_doubt;
         match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
             Some(Node { host, port, .. }) if writes || !conn.readonly => {
                 Err(format!("MOVED {slot} {host}:{port}").into())
@@ -538,18 +416,18 @@ impl Pipeline {
             && (group == FIRST_GROUP || !command.changes_functions())
     }
 
-    /// Adds the next commands of `input` for as long as they go to the same class and group, and fit. Where `reordering`
+    /// Adds the next commands of `input` for as long as they have the same route and group, and fit. Where `reordering`
     /// allows, it skips those of other groups. `ranges` has the place of each command in `input`.
     fn extend(
         &mut self,
         map: &SlotMap,
         conn: &Connection,
-        class: Class,
+        route: Route,
         input: &[u8],
         limit: BatchLimit,
         ranges: &mut Vec<Range<usize>>,
     ) {
-        let may_skip = conn.may_reorder(class) && !self.has_scripts;
+        let may_skip = route == Route::Log && conn.may_reorder() && !self.has_scripts;
         let mut has_skipped = false;
         let mut parser = Parser::default();
         let window = input.get(..limit.bytes()).unwrap_or(input);
@@ -561,7 +439,7 @@ impl Pipeline {
             }
             let rest = window.get(at..).unwrap_or_default();
             let Ok(Some(request)) = parser.parse(rest) else { return };
-            let Some(command) = batchable(conn, class, &request) else { return };
+            let Some(command) = batchable(conn, route, &request) else { return };
             let is_in_group = locate(map, command, &request) == Ok(conn.pending.group);
             has_skipped |= !is_in_group;
             if has_skipped && !(may_skip && is_reorderable(command, &request)) {
@@ -580,25 +458,13 @@ impl Pipeline {
     }
 }
 
-/// Returns the command if it is valid and allowed, goes to `class` and never blocks.
-pub(super) fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
+/// Returns the command if it is valid and allowed, has this `route` and never blocks.
+pub(super) fn batchable(conn: &Connection, route: Route, args: &[&[u8]]) -> Option<&'static Command> {
     args.first()?;
     Command::resolve(args).ok().filter(|command| {
-        Route::of(command, conn.db, conn) == Route::To(class)
+        Route::of(command, conn.client.mode) == route
             && !command.may_block(args)
             && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
     })
 }
-
-/// Reads the clock, and returns the time since the previous reading.
-fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
-    let before = time.now;
-    *time = clock.read();
-    time.now.since(before)
-}
-
-/// A string command with a longer request or reply is timed by itself.
-const QUICK_BYTES_MAX: usize = 16 << 10;
-/// An estimate that avoids most reallocations of a new output buffer.
-const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;

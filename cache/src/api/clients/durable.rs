@@ -1,38 +1,29 @@
-//! The client's side of the durable class: requests to the log, and their results.
+//! The client's side of commands on keys: requests to the log, and their results.
 //!
-//! Handlers call `call_batch` for both classes. The server calls `on_durable_result` with each result. A command that has to
-//! wait for an element continues in `blocked`.
+//! Handlers call `call_batch`. The server calls `on_durable_result` with each result. A command that has to wait for an
+//! element continues in `blocked`.
 
 use std::mem;
 
 use super::Clients;
 use super::connection::Connection;
 use super::progress::{AccessDenied, CommandKind, Stop};
-use crate::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
+use crate::messages::{Changes, DurableRequest, DurableResult, Reply, Status};
 use crate::model::error::Error;
-use crate::{Batch, ChangedKeys, Class, End, Replies};
+use crate::{Batch, ChangedKeys, End, Replies};
 
 impl Clients {
-    /// Runs a batch at the owner or through the log.
-    pub(super) fn call_batch(
-        &mut self,
-        conn: &mut Connection,
-        class: Class,
-        batch: Batch,
-        writes: bool,
-    ) -> Result<Reply, Stop> {
+    /// Runs a batch as a log entry if it `writes`, and otherwise as a read.
+    pub(super) fn call_batch(&mut self, conn: &mut Connection, batch: Batch, writes: bool) -> Result<Reply, Stop> {
         let stream_node_entries = self.router.settings.tuning.stream_node_entries;
         let has_blocked = conn.pending.has_blocked();
         let batch = Batch { stream_node_entries, has_blocked, ..batch };
-        match (class, writes) {
-            (Class::Memory, false) => self.call_owner(conn, Action::Read, batch),
-            (Class::Memory, true) => self.call_owner(conn, Action::Write, batch),
-            (Class::Durable, false) => self.call_log(conn, DurableRequest::Read(batch)),
-            (Class::Durable, true) => self.call_log(
-                conn,
-                DurableRequest::Write(Batch { bytes_max: self.router.durable_bytes_max(conn.pending.group), ..batch }),
-            ),
-        }
+        let request = if writes {
+            DurableRequest::Write(Batch { bytes_max: self.router.bytes_max(conn.pending.group), ..batch })
+        } else {
+            DurableRequest::Read(batch)
+        };
+        self.call_log(conn, request)
     }
 
     pub(crate) fn on_durable_result(&mut self, request: u64, result: DurableResult) {

@@ -1,16 +1,9 @@
-//! Keeps the values of the memory class and all buffers within `maxmemory`.
+//! Keeps the buffers of connections and of links between members within `maxmemory`.
 //!
-//! The buffers are those of connections and of links between members. The server calls `limit_memory` after each unit
-//! of work.
+//! The keys have the same limit, separately, and the store enforces that. The server calls `limit_memory` after each
+//! unit of work.
 //!
-//! ```text
-//! 0                                      3/4        15/16     maxmemory
-//! ├── values ─────────────────────────────┼───────────┼───────────┤
-//!     buffers may use what is free here     evicted     reserved
-//!                                         for buffers  for buffers
-//! ```
-//!
-//! 1. A buffer never makes a write fail. If nothing can be evicted, connections are closed instead.
+//! 1. A buffer never makes a write fail, and never causes an eviction. Connections are closed instead.
 //! 2. The connection with the largest buffers is closed first. An idle one has none.
 //! 3. Data queued in a link belongs to no connection, so large jobs and replies wait until the link has space.
 
@@ -19,59 +12,43 @@ use bytes::BytesMut;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::{EarlyReplies, Progress};
-use crate::leader::owner::Owner;
-use crate::leader::router::EVICTED_PART;
-use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
+use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage};
 use crate::store::txn::Watched;
-use crate::{Parser, Policy, Splices};
+use crate::{Parser, Splices};
 
 impl Clients {
     #[inline]
     pub(crate) fn memory_usage(&self) -> MemoryUsage {
-        let values = self.router.owners().map(Owner::used_bytes).sum();
-        MemoryUsage { values, clients: self.client_bytes, links: self.router.link_bytes }
+        MemoryUsage { clients: self.client_bytes, links: self.router.link_bytes }
     }
 
     /// Enforces `maxmemory`, and returns whether it was exceeded. Call it after everything that can allocate, while no
     /// connection is borrowed.
     #[inline]
     pub(crate) fn limit_memory(&mut self) -> bool {
-        let is_exceeded =
-            self.router.settings.maxmemory != 0 && self.memory_usage().total() > self.router.settings.maxmemory;
+        let bytes_max = self.capacity_for_clients();
+        let is_exceeded = self.client_bytes > bytes_max;
         if is_exceeded {
-            self.free_memory();
+            self.close_largest(bytes_max);
         }
         is_exceeded
     }
 
-    /// Whether the connections can allocate `bytes` more, without an eviction and without one of them being closed.
+    /// Whether the connections can allocate `bytes` more, without one of them being closed.
     pub(super) fn has_capacity_for(&self, bytes: u64) -> bool {
-        self.router.settings.maxmemory == 0
-            || self.client_bytes + bytes <= self.capacity_for_clients(Policy::NO_EVICTION)
+        self.client_bytes + bytes <= self.capacity_for_clients()
     }
 
-    /// The bytes that the connections may use together. If `policy` evicts, some values count as free.
-    fn capacity_for_clients(&self, policy: Policy) -> u64 {
-        let limit = self.router.settings.maxmemory;
-        let MemoryUsage { values, links, .. } = self.memory_usage();
-        let kept = if policy.evicts() { values.min(limit - limit / EVICTED_PART) } else { values };
-        limit.saturating_sub(kept + links).max(limit / RESERVED_PART).max(CLIENT_BYTES_MIN)
-    }
-
-    #[cold]
-    fn free_memory(&mut self) {
-        // Closing comes first, so that nothing is evicted for a connection that is too large anyway.
-        self.close_largest(self.capacity_for_clients(self.router.settings.policy));
-        if self.memory_usage().total() <= self.router.settings.maxmemory {
-            return;
-        }
-        let has_capacity = self.router.evict_for_buffers(self.client_bytes);
-        if !has_capacity {
-            self.close_largest(self.capacity_for_clients(Policy::NO_EVICTION));
+    /// The bytes that the connections may use together.
+    fn capacity_for_clients(&self) -> u64 {
+        match self.router.settings.maxmemory {
+            0 => u64::MAX,
+            limit => limit.saturating_sub(self.router.link_bytes).max(limit / RESERVED_PART).max(CLIENT_BYTES_MIN),
         }
     }
 
     /// Closes connections, largest first, until the rest use at most `bytes_max`. O(connections) for each one.
+    #[cold]
     fn close_largest(&mut self, bytes_max: u64) {
         while self.client_bytes > bytes_max {
             let candidates = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
@@ -141,6 +118,8 @@ impl Connection {
     }
 }
 
+/// Full links still leave the connections one part in this many of `maxmemory`.
+const RESERVED_PART: u64 = 16;
 /// The overhead of one command in a `MULTI`: its place in a vector that doubles as it grows, and the rounding of small
 /// allocations.
 const QUEUED_COMMAND_BYTES: usize = 96;

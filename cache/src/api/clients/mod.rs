@@ -2,15 +2,14 @@
 //!
 //! ```text
 //!                    ┌─ connection and server commands: run here (`commands/`)
-//! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
-//!                    │                └─ job ─ link ─▶ the owner on another member
-//!                    ├─ durable class ─ `group_commit` ─┬─ Effect::Durable ─▶ the log
-//!                    │                                  └─ link ─▶ the owner of a data group
-//!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the application
+//! client ─ dispatch ─┼─ commands on keys ─ `group_commit` ─┬─ Effect::Durable ─▶ the log
+//!                    │                                     └─ link ─▶ the owner of a data group
+//!                    ├─ scripts and `PUBLISH` ─ job ─▶ the group's owner, here or over a link
+//!                    └─ other stores or several groups ─ Effect::Commit ─▶ the application
 //! ```
 //!
-//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs. So a change of
-//! owner loses nothing but the values.
+//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
+//! owner loses nothing of a connection.
 //!
 //! A command that cannot complete immediately makes a call to an owner, the log or the user table, and waits for it.
 //! `Server` drives [`Clients`]. Read `progress`, `dispatch` and `calls` first.
@@ -27,7 +26,6 @@ mod durable;
 pub(super) mod group_commit;
 mod login;
 mod memory;
-mod near_cache;
 mod parameters;
 mod progress;
 mod pubsub;
@@ -48,12 +46,11 @@ use self::commands::{AclLog, ConfigOverrides, Pause, ServerStats};
 use self::connection::Connection;
 use self::group_commit::GroupCommit;
 use self::login::Login;
-use self::near_cache::NearCache;
 use self::pubsub::NewGroup;
 use self::scripts::KnownScripts;
 use self::tracking::Tracking;
 use crate::Splices;
-use crate::leader::owner::{Effect, Owner};
+use crate::leader::owner::Effect;
 use crate::leader::router::Router;
 use crate::messages::{
     Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Mode, Status,
@@ -80,7 +77,7 @@ pub(crate) struct Clients {
     calls: BTreeMap<u64, ConnectionId>,
     /// Joins the durable requests of different connections.
     group_commit: GroupCommit,
-    /// The blocking commands of the durable class, by the keys that they wait for.
+    /// The blocking commands, by the keys that they wait for.
     durable_waiters: Waiters<ConnectionId>,
     /// Set during `CLIENT PAUSE`.
     pause: Option<Pause>,
@@ -101,8 +98,6 @@ pub(crate) struct Clients {
     untracked_at: Nanos,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
-    /// The near cache: replies to hot reads, leased from the owners.
-    near_cache: NearCache,
     tracking: Tracking,
     scripts: KnownScripts,
 
@@ -138,7 +133,6 @@ impl Clients {
             had_contact: true,
             untracked_at: now,
             announced_master: None,
-            near_cache: NearCache::default(),
             tracking: Tracking::default(),
             scripts: KnownScripts::default(),
             users: Users::default().with_default(),
@@ -266,19 +260,17 @@ impl Clients {
             ToClients::Publication(publication) => self.deliver(&publication),
             ToClients::Boundary(boundary) => self.on_boundary(group, boundary),
             ToClients::ConfigUpdate(config_update) => self.on_config_update(config_update),
-            ToClients::NearCacheEntry(copy) => self.near_cache.insert(copy, self.router.settings.drift_ppm),
-            ToClients::Recall(recall) => {
-                self.near_cache.remove(&recall.key);
-                self.router.send_to_owner(group, ToOwner::Returned(recall));
-            }
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
-            ToClients::Synced(revision) => self.router.on_synced(group, revision),
             ToClients::ClientList(query) => {
                 let answer = self.serve_client_list(&query);
                 self.router.send_to_owner(group, ToOwner::ClientList(answer));
             }
             // The server handles these. Only a malformed one gets here.
-            ToClients::Response(_) | ToClients::Ready(_) | ToClients::Released(()) | ToClients::Layout(_) => {}
+            ToClients::Response(_)
+            | ToClients::Ready(_)
+            | ToClients::Released(())
+            | ToClients::Layout(_)
+            | ToClients::HandOver(()) => {}
         }
     }
 
@@ -298,12 +290,19 @@ impl Clients {
     /// Registers this member's subscriptions and trackers with a new owner, or over a new link.
     pub(crate) fn register_with_owner(&mut self, group: GroupId) {
         self.register_subscriptions(group);
-        self.register_trackers(group);
-        self.router.request_sync(group);
-        // A data group's owner reports the ready keys, so some reports may have been lost with the previous link.
+        // A data group's owner reports the changed and the ready keys, so some reports may have been lost with the previous
+        // link. Those of group 0 come from this member's replica.
         if group != FIRST_GROUP {
+            self.register_trackers(group);
             self.on_durable_ready(None);
         }
+    }
+
+    /// Makes blocked commands follow their slots to the new group, and tracking clients drop their caches. That group may
+    /// have changed a key before it knew of this member's trackers.
+    pub(crate) fn on_slots_moved(&mut self) {
+        self.on_durable_ready(None);
+        self.tracking.invalidate_everything();
     }
 
     /// Drops what belongs to a group that has become inactive.
@@ -341,9 +340,8 @@ impl Clients {
         self.scripts.expire_busy_scripts(self.router.time.now);
     }
 
-    /// Does the periodic work: expiry of near-cache entries and trackers, stats, and the time limits of calls.
+    /// Does the periodic work: trackers, stats, and the time limits of calls.
     pub(crate) fn tick(&mut self) {
-        self.near_cache.tick(self.router.time.now);
         self.stats.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
         self.check_following();
         self.tick_trackers();
@@ -390,11 +388,7 @@ impl Clients {
     }
 
     pub(crate) fn capacities_used(&self) -> Capacities {
-        Capacities {
-            script_bytes: self.scripts.sources.bytes(),
-            tracking_bytes: self.tracking.table_bytes(),
-            fill_bytes: self.router.owners().map(Owner::fill_bytes).max().unwrap_or(0),
-        }
+        Capacities { script_bytes: self.scripts.sources.bytes(), tracking_bytes: self.tracking.table_bytes() }
     }
 
     #[cfg(feature = "testing")]

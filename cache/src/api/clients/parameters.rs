@@ -6,7 +6,7 @@ use crate::api::clients::INPUT_BYTES_MAX;
 use crate::api::clients::connection::Connection;
 use crate::messages::{Mode, Settings};
 use crate::model::resp::BULK_BYTES_MAX;
-use crate::{Class, DATABASES, EventClasses, parse_int};
+use crate::{DATABASES, EventClasses, parse_int};
 
 /// A parameter: its names, separated by spaces, and its accessors.
 pub(super) struct Parameter(&'static str, Access);
@@ -14,8 +14,6 @@ pub(super) struct Parameter(&'static str, Access);
 enum Access {
     /// `CONFIG SET` can change it. The functions read and write the value.
     Mutable(fn(&Settings) -> String, fn(&mut Settings, &str) -> Result<(), String>),
-    /// An alias of one of two other parameters, by the class of the selected database.
-    ByClass { memory: &'static Parameter, durable: &'static Parameter },
     /// The value can only be read.
     Fixed(fn(&Settings, &Connection) -> String),
     /// Tunes one of Redis' internal encodings, and has this default. The value is only stored, for tools that set it.
@@ -36,23 +34,9 @@ impl Parameter {
         self.names().next().unwrap_or_default()
     }
 
-    pub(super) const fn depends_on_class(&self) -> bool {
-        matches!(self.1, Access::ByClass { .. })
-    }
-
-    /// Returns the parameter that this one means for the connection.
-    pub(super) fn resolve(&self, conn: &Connection) -> &Self {
-        match (&self.1, conn.class()) {
-            (Access::ByClass { memory, .. }, Class::Memory) => memory,
-            (Access::ByClass { durable, .. }, Class::Durable) => durable,
-            _ => self,
-        }
-    }
-
     pub(super) fn get(&self, settings: &Settings, conn: &Connection) -> String {
         match self.1 {
             Access::Mutable(get, _) => get(settings),
-            Access::ByClass { .. } => self.resolve(conn).get(settings, conn),
             Access::Fixed(get) => get(settings, conn),
             Access::Encoding(default) => settings.tuning.encodings.get(self.0).unwrap_or(&default).to_string(),
         }
@@ -61,7 +45,7 @@ impl Parameter {
     pub(super) fn set(&self, settings: &mut Settings, text: &str) -> Result<(), String> {
         match self.1 {
             Access::Mutable(_, set) => set(settings, text),
-            Access::Fixed(_) | Access::ByClass { .. } => Err("can't set immutable config".into()),
+            Access::Fixed(_) => Err("can't set immutable config".into()),
             Access::Encoding(_) => {
                 let value = size(text).map(u64::cast_signed).or_else(|_| number(text, i32::MIN.into()..=0))?;
                 settings.tuning.encodings.insert(self.0, value);
@@ -81,14 +65,11 @@ macro_rules! field {
     };
 }
 
-const MEMORY_POLICY: Parameter = Parameter("cache-memory-policy", field!(policy, policy));
-pub(super) const DURABLE_POLICY: Parameter = Parameter("cache-durable-policy", field!(durable_policy, policy));
+pub(super) const POLICY: Parameter = Parameter("maxmemory-policy", field!(policy, policy));
 
 pub(super) static PARAMETERS: &[Parameter] = &[
     Parameter("maxmemory", field!(maxmemory, size)),
-    Parameter("maxmemory-policy", Access::ByClass { memory: &MEMORY_POLICY, durable: &DURABLE_POLICY }),
-    MEMORY_POLICY,
-    DURABLE_POLICY,
+    POLICY,
     Parameter("notify-keyspace-events", field!(keyspace_events, event_classes)),
     Parameter("tracking-table-max-keys", field!(tracking_table_max_keys, number, 0..=i64::MAX)),
     Parameter("busy-reply-threshold lua-time-limit", field!(busy_reply_threshold_ms, number, 0..=i64::MAX)),
@@ -99,8 +80,7 @@ pub(super) static PARAMETERS: &[Parameter] = &[
     Parameter("stream-node-max-entries", field!(tuning.stream_node_entries, number, 1..=10_000)),
     Parameter("timeout", field!(tuning.idle_timeout_s, number, 0..=i32::MAX.into())),
     Parameter("appendfsync", Access::Fixed(|_, _| "always".into())),
-    Parameter("appendonly", Access::Fixed(|_, conn| if conn.class() == Class::Durable { "yes" } else { "no" }.into())),
-    Parameter("cache-memory-databases", Access::Fixed(|_, conn| conn.classes.to_string())),
+    Parameter("appendonly", Access::Fixed(|_, _| "yes".into())),
     Parameter("cache-request-size-max", Access::Fixed(|settings, _| settings.request_limit.0.to_string())),
     Parameter("client-query-buffer-limit", Access::Fixed(|_, _| INPUT_BYTES_MAX.to_string())),
     Parameter(

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use triune_member::Stages;
 use triune_transport::{GroupId, Nanos};
 
+use super::route::Route;
 use crate::messages::{Reply, Report, UserResult};
-use crate::{Class, Command, Splices};
+use crate::{Command, Splices};
 
 /// What the command waits for. Every state but the first has the number of its call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +32,7 @@ pub(crate) enum Progress {
     AtOwner(Sent),
     /// A group's log, or the application for a commit across stores.
     InLog(Sent),
-    /// An element at a durable key.
+    /// An element at a key.
     AwaitsElement(u64),
     /// The user table, or the check of a password.
     AwaitsUsers(u64),
@@ -131,13 +132,11 @@ pub(crate) struct SentPipeline {
 #[derive(Debug, Default)]
 pub(crate) struct GatheredReplies {
     /// The group is set if the command queries several.
-    pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
-    /// For each group that has replied, its term at that time.
-    pub(super) epochs: BTreeMap<GroupId, u64>,
+    pub(super) replies: Vec<(Route, Option<GroupId>, Reply)>,
     /// The generation of the slot map, if the replies depend on it.
     pub(super) generation: Option<u64>,
     /// Set while the command queries one of several groups.
-    one_of_several: Option<(Class, GroupId)>,
+    one_of_several: Option<(Route, GroupId)>,
 }
 
 /// A transaction, or a single command, that `transactions` has sent as one section of a batch.
@@ -162,7 +161,7 @@ pub(crate) struct Blocking {
     pub(super) signalled: bool,
     /// Whether it is awake only because an older waiter has left without a reply. Its attempt will probably find nothing.
     pub(super) is_checking: bool,
-    /// Whether an attempt on a durable key has run and brought the reply.
+    /// Whether an attempt has run and brought the reply.
     pub(super) is_answered: bool,
     /// The reply that `CLIENT UNBLOCK` has chosen.
     pub(super) unblocked: Option<Bytes>,
@@ -192,7 +191,6 @@ pub(crate) enum Stage {
 /// What a member keeps between the attempts at one batch with scripts.
 #[derive(Debug)]
 pub(crate) struct Attempts {
-    pub(super) class: Class,
     pub(super) group: GroupId,
     /// The number of the first call, which identifies the command in all attempts.
     pub(super) serial: u64,
@@ -203,15 +201,6 @@ pub(crate) struct Attempts {
     pub(super) was_busy: bool,
     /// Whether the owner has said, during `CLIENT PAUSE WRITE`, that a script may write.
     pub(super) may_write: bool,
-}
-
-/// Writes whose owner's term ended before they were answered. They run again unless their effects have survived.
-#[derive(Debug, Default)]
-pub(crate) struct UnknownWrites {
-    /// The calls that carried the writes. The next owner knows whether they have run.
-    pub(super) calls: Vec<u64>,
-    /// At most this many of the next commands were in those calls.
-    commands: usize,
 }
 
 /// The replies to the commands that `reordering` has run before their turn. There is at most one batch of each group.
@@ -264,31 +253,7 @@ impl Progress {
     }
 }
 
-impl UnknownWrites {
-    /// A blocked command can outlive any number of owners, so only this many calls are kept.
-    const CALLS_MAX: usize = 16;
-
-    /// Records a call with this many commands that will get no reply.
-    pub(super) fn add(&mut self, call: u64, commands: usize) {
-        self.calls.push(call);
-        self.calls.drain(..self.calls.len().saturating_sub(Self::CALLS_MAX));
-        self.commands = self.commands.max(commands);
-    }
-
-    /// Drops the calls once all their commands have completed.
-    pub(super) fn on_command_finished(&mut self) {
-        self.commands = self.commands.saturating_sub(1);
-        if self.commands == 0 {
-            self.calls.clear();
-        }
-    }
-}
-
 impl EarlyReplies {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_position.is_empty()
-    }
-
     /// An estimate of their memory.
     pub(super) fn bytes(&self) -> usize {
         self.bytes + self.by_position.len() * size_of::<(u64, EarlyReply)>()
@@ -323,9 +288,9 @@ impl PendingCommand {
         if let CommandKind::Commit { traceparent } = &self.kind { traceparent.as_deref() } else { None }
     }
 
-    /// Makes the next request of this class use the reply of this group only.
-    pub(super) fn select_reply(&mut self, class: Class, group: GroupId) {
-        self.gathered.one_of_several = Some((class, group));
+    /// Makes the next request on this route use the reply of this group only.
+    pub(super) fn select_reply(&mut self, route: Route, group: GroupId) {
+        self.gathered.one_of_several = Some((route, group));
     }
 
     /// Drops the replies of several groups if slots have moved between them.
@@ -337,17 +302,17 @@ impl PendingCommand {
         }
     }
 
-    /// The group that the command is querying, if it queries several in this class.
-    pub(super) fn selected(&self, class: Class) -> Option<GroupId> {
-        self.gathered.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
+    /// The group that the command is querying, if it queries several on this route.
+    pub(super) fn selected(&self, route: Route) -> Option<GroupId> {
+        self.gathered.one_of_several.filter(|(of, _)| *of == route).map(|(_, group)| group)
     }
 
-    /// The result of the request that the command is making in this class, if it has arrived.
-    pub(super) fn reply(&self, class: Class) -> Option<&Reply> {
+    /// The result of the request that the command is making on this route, if it has arrived.
+    pub(super) fn reply(&self, route: Route) -> Option<&Reply> {
         self.gathered
             .replies
             .iter()
-            .find(|(of, group, _)| (*of, *group) == (class, self.selected(class)))
+            .find(|(of, group, _)| (*of, *group) == (route, self.selected(route)))
             .map(|(.., reply)| reply)
     }
 

@@ -124,7 +124,7 @@ impl Clients {
         self.limit_memory();
     }
 
-    /// Publishes keyspace events of durable keys in group 0. Every member applies that log, so each notifies only its own
+    /// Publishes keyspace events of group 0. Every member applies that log, so each notifies only its own
     /// subscribers.
     pub(super) fn on_durable_notifications(&mut self, notifications: Vec<keyspace::Notification>) {
         if self.subscribers.is_empty() {
@@ -289,7 +289,7 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
         Kind::Pattern => &[b"pmessage", name, channel, payload],
     };
     // The owner sends a message before the reply to its `PUBLISH`. Redis gives a client its own reply first.
-    let is_writing = matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && !conn.pending.is_blocking();
+    let is_writing = matches!(conn.progress, Progress::AtOwner(sent) if sent.writes);
     let must_wait = is_writing || !conn.pending.messages.is_empty();
     let mut out = Writer::new(if must_wait { &mut conn.pending.messages } else { &mut conn.output }, conn.protocol);
     out.push(parts.len());

@@ -19,15 +19,15 @@ use std::ops::Range;
 use super::connection::Connection;
 use super::progress::EarlyReply;
 use super::route::slot_of;
+use crate::Command;
 use crate::messages::Mode;
-use crate::{Class, Command};
 
 // A command is identified by `unread_bytes`: the size of the input from its start on.
 impl Connection {
-    /// Whether the commands of this class may run out of order.
-    pub(super) fn may_reorder(&self, class: Class) -> bool {
+    /// Whether the commands on keys may run out of order.
+    pub(super) fn may_reorder(&self) -> bool {
         // A tracking client would cache a delayed reply although it has got the invalidation of its key.
-        self.client.mode == Mode::Cluster && class == Class::Durable && self.tracker.is_none()
+        self.client.mode == Mode::Cluster && self.tracker.is_none()
     }
 
     /// Moves the output from the offset `start` on aside, as the reply to the `command` in the input.

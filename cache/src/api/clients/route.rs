@@ -1,47 +1,33 @@
-//! Where a command runs: at this member, or in which class and group.
+//! Where a command runs: at this member, or in which group and how.
 //!
-//! `dispatch` and `EXEC` call `Route::of` for the class, and then `locate` or `group_of_keys` for the group.
+//! `dispatch` and `EXEC` call `Route::of`, and then `locate` or `group_of_keys` for the group.
 
 use triune_transport::GroupId;
 
-use super::connection::Connection;
 use crate::messages::{FIRST_GROUP, Mode};
 use crate::model::partition::SlotMap;
-use crate::{Class, Command, parse_int, slot};
+use crate::{Command, parse_int, slot};
 
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// At the member that has the connection.
     Here,
-    /// At the owner or through the log.
-    To(Class),
-    /// In both classes: `FLUSHALL`.
-    Both,
+    /// On the keys: as a log entry, as a read, or as a script whose writes are logged.
+    Log,
+    /// At the group's owner, which knows the subscriptions of all members.
+    PubSub,
 }
 
 impl Route {
-    /// The route of a command in database `db`.
-    pub(super) fn of(command: &Command, db: u8, conn: &Connection) -> Self {
-        let class = conn.classes.of(db);
-        let mode = conn.client.mode;
+    pub(super) fn of(command: &Command, mode: Mode) -> Self {
         match command.name {
-            // The cluster port exposes only one database, so it must not delete keys of the other class.
-            "flushall"
-                if mode == Mode::Standalone && conn.classes.has(Class::Memory) && conn.classes.has(Class::Durable) =>
-            {
-                Self::Both
-            }
-            _ if command.is_data() => Self::To(class),
-            // Function libraries are replicated, whichever database is selected.
-            _ if command.changes_functions() => Self::To(Class::Durable),
-            _ if command.is_scripting() => Self::To(class),
-            // The owners know the subscriptions of all members.
-            "publish" | "spublish" => Self::To(Class::Memory),
+            _ if command.is_data() || command.is_scripting() => Self::Log,
             "cluster|countkeysinslot" | "cluster|getkeysinslot" | "cluster|slot-stats" if mode == Mode::Cluster => {
-                Self::To(class)
+                Self::Log
             }
-            name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
+            "publish" | "spublish" => Self::PubSub,
+            name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::PubSub,
             _ => Self::Here,
         }
     }

@@ -1,9 +1,7 @@
-//! The client side of scripting: sends scripts to the owner as jobs, and retries a job until its outcome is known. The
-//! owner runs the scripts of both classes.
+//! The client side of scripting: sends scripts to the owner as jobs, and retries a job until its outcome is known.
 //!
-//! In the memory class, scripts change the owner's unreplicated keys. In the durable class their writes are logged,
-//! together with a receipt that holds the reply. A retry of a job that has committed finds the receipt, and does not
-//! run twice.
+//! A script's writes are logged together with a receipt that holds the reply. A retry of a job that has committed finds
+//! the receipt, and does not run twice.
 //!
 //! A member caches the Lua source code that passes through it, and sends it to an owner that is missing it. Clients
 //! such as ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
@@ -30,7 +28,7 @@ use crate::model::error::SCRIPT_DENIED;
 use crate::scripting::ServerCommand;
 use crate::scripting::runtime::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::store::txn::Scripts;
-use crate::{Batch, Class, Command, Flags, Parser, encode_request};
+use crate::{Batch, Command, Flags, Parser, encode_request};
 
 /// What this member knows about the scripts of the cluster.
 #[derive(Debug, Default)]
@@ -50,12 +48,11 @@ impl Clients {
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn =
             Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
-        // The command runs on a temporary connection. Its `multi` is set, because Handlers cannot wait inside a
+        // The command runs on a temporary connection. Its `multi` is set, because handlers cannot wait inside a
         // transaction.
-        conn.adopt_classes(self.router.layout.classes());
         conn.protocol = protocol;
         conn.multi = Some(Multi::default());
-        if Route::of(command, 0, &conn) != Route::Here {
+        if Route::of(command, mode) != Route::Here {
             self.router.with_owner(group, |owner, _| owner.run_for_script(command, &args, &mut conn.reply()));
         } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
             conn.reply().error(text);
@@ -64,8 +61,8 @@ impl Clients {
     }
 
     /// Like [`Self::call_batch`], for a batch with scripts.
-    pub(super) fn call_scripts(&mut self, conn: &mut Connection, class: Class, batch: Batch) -> Result<Reply, Stop> {
-        if let Some(reply) = conn.pending.reply(class) {
+    pub(super) fn call_scripts(&mut self, conn: &mut Connection, batch: Batch) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(Route::Log) {
             return accepted(reply);
         }
         let group = conn.pending.group;
@@ -73,7 +70,7 @@ impl Clients {
         if let Some(script) = &conn.pending.script {
             // The receipt of an earlier attempt does not move with its slots, so the new group cannot tell whether it
             // ran.
-            let has_lost_receipt = is_in_doubt && (script.group, script.class) != (group, class);
+            let has_lost_receipt = is_in_doubt && script.group != group;
             // A script that was reported as busy is not resent, because it would block the next owner too.
             if script.was_busy || has_lost_receipt {
                 self.close_in_doubt(conn);
@@ -89,7 +86,6 @@ impl Clients {
         let call =
             self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes: true, bytes: batch.request_bytes() }));
         let first = Attempts {
-            class,
             group,
             serial: call,
             began_ms: self.router.time.unix_ms,
@@ -99,7 +95,6 @@ impl Clients {
         };
         let attempts = conn.pending.script.get_or_insert(Box::new(first));
         attempts.group = group;
-        attempts.class = class;
 
         let mut sources = BTreeMap::new();
         self.scripts.exchange_sources(&batch, self.router.settings.capacities.script_bytes, |sha, source| {
@@ -120,22 +115,16 @@ impl Clients {
             in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
             is_monitored: !self.activity.monitors.is_empty(),
             is_paused,
-            is_durable: class == Class::Durable,
             ..Context::default()
         };
 
-        let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
-        // The owner recognizes an earlier memory-class attempt by its call number. Durable ones have receipts instead.
-        let earlier_calls = if class == Class::Memory { conn.unknown_writes.calls.clone() } else { Vec::new() };
-        let batch = Batch { bytes_max, ..batch };
+        let batch = Batch { bytes_max: self.router.bytes_max(group), ..batch };
         let context = Some(Box::new(context));
         let job = Job {
             call,
             action: Action::Write.into(),
             batch,
-            watch_epoch: conn.watch_epoch,
             context,
-            earlier_calls,
             layout_version: self.router.layout.version,
             ..Job::default()
         };
@@ -192,7 +181,7 @@ impl Clients {
                 conn.pending.in_doubt = true;
                 conn.pending.overdue = false;
             }
-            status if status == Status::Unknown || is_too_long || is_rejected_too_late => {
+            _ if is_too_long || is_rejected_too_late => {
                 self.close_in_doubt(conn);
                 return true;
             }

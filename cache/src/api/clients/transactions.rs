@@ -10,7 +10,7 @@
 //! sections  │ INCR a  INCR b                 │ GET a │ DEL a              │
 //! output    │ +OK  +QUEUED  +QUEUED  [1, 1]  │ "1"   │ +OK  +QUEUED  [1]  │
 //! ```
-//! 1. Units have only valid, allowed commands on durable keys of one group. Anything else ends the batch. So does a
+//! 1. Units have only valid, allowed commands on keys of one group. Anything else ends the batch. So does a
 //!    key at which a command is blocked, because that command must be served before the next unit.
 //! 2. A unit stays in the input until it has its result. One without a result has not run, and neither has a later one.
 //! 3. No error is reported here for a unit that has not run. After an error for its `MULTI`, its commands would run
@@ -28,12 +28,12 @@ use super::connection::Connection;
 use super::dispatch::{Pipeline, batchable};
 use super::group_commit::replies_of;
 use super::progress::{CommandKind, Stop, Unit};
-use super::route::{common, locate};
+use super::route::{Route, common, locate};
 use crate::messages::{ConnectionId, DurableRequest, DurableResult, Mode};
 use crate::model::error::{DISCARDED, Error, ErrorCode};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::Waiters;
-use crate::{Batch, Class, Command, End, Flags, Parser, Replies, Section, slot};
+use crate::{Batch, Command, End, Flags, Parser, Replies, Section, slot};
 
 /// Reads units from a connection's input.
 struct UnitReader<'a> {
@@ -92,7 +92,7 @@ impl Clients {
         conn.pending.may_share = writes && self.may_share(conn, &all, writes);
         let batch = Batch { flags: Some(all.flags), ..conn.batch(all.commands) };
         let sent = if writes {
-            self.call_batch(conn, Class::Durable, Batch { sections, ..batch }, writes)
+            self.call_batch(conn, Batch { sections, ..batch }, writes)
         } else {
             // A long read gets no replies. Together, the units could exceed a limit that each of them respects.
             self.call_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
@@ -147,7 +147,7 @@ impl Clients {
             || conn.no_work_limit
             || self.activity.monitors.contains(&conn.id);
         let has_failed = conn.pending.needs_own_batch || conn.pending.overdue;
-        conn.class() == Class::Durable && !is_restricted && !has_special_mode && !has_failed
+        !is_restricted && !has_special_mode && !has_failed
     }
 
     /// Records the commands of a unit, which has the bytes `input`. In a transaction, `EXEC` gets the whole duration.
@@ -202,7 +202,7 @@ impl UnitReader<'_> {
             let (input, later) = rest.split_at(args.consumed);
             rest = later;
 
-            if let Some(command) = batchable(self.conn, Class::Durable, &args) {
+            if let Some(command) = batchable(self.conn, Route::Log, &args) {
                 let group = locate(self.map, command, &args).ok()?;
                 // `FILL.GET` counts as a read, and joined reads cannot go through the log for a token.
                 let fits = command.is_data() && !command.flags.contains(Flags::NO_MULTI) && !command.acquires_fill();

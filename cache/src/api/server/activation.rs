@@ -76,13 +76,11 @@ impl Server {
         let router = &mut self.clients.router;
         router.set_active(group, false);
         router.by_group[group].unused_since = None;
-        // A write to the read-through source may have waited only for this group.
-        router.on_synced(FIRST_GROUP, 0);
     }
 
     fn on_new_layout(&mut self) {
         let Router { layout, routing, .. } = &self.clients.router;
-        let has_new_routes = layout.map != routing.layout.map || layout.classes() != routing.layout.classes();
+        let has_new_routes = layout.generation() != routing.layout.generation();
         let needed = layout.groups();
         for group in &needed {
             self.add_group(*group);
@@ -106,14 +104,12 @@ impl Server {
             }
         }
         let router = &mut self.clients.router;
-        router.share_memory();
         let moving = router.layout.moving.map(|span| [router.layout.source(), span.group()]);
         for group in moving.into_iter().flatten().filter(|group| *group != FIRST_GROUP) {
             router.broadcast(group, &ToClients::Layout(router.layout.clone()));
         }
-        // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands retry.
         if has_new_routes {
-            self.clients.on_durable_ready(None);
+            self.clients.on_slots_moved();
         }
     }
 
@@ -125,7 +121,7 @@ impl Server {
         let (leader, has_begun) = (state.leader, state.has_begun);
         self.clients.on_group_activated(group);
         if let Some(leader) = leader {
-            self.begin_term(group, leader, None);
+            self.begin_term(group, leader);
         }
         if has_begun {
             self.clients.router.with_owner(group, Owner::begin);

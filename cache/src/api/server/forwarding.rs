@@ -99,6 +99,7 @@ impl Server {
             }
             ToClients::Ready(keys) => self.clients.on_durable_ready(keys.into_keys()),
             ToClients::Released(()) => self.on_released(group),
+            ToClients::HandOver(()) => self.transfers.on_asked(&mut self.clients.router, group),
             ToClients::Layout(layout) if layout.is_valid() => self.adopt_layout(&layout),
             ToClients::Boundary(boundary) => {
                 self.follow_boundary(group, boundary);
@@ -108,11 +109,11 @@ impl Server {
         }
     }
 
-    /// Opens a data group's uplink for requests at the owner's first boundary, and closes it at its last.
+    /// Records the owner's first and last boundaries. A data group's uplink carries requests only between them.
     fn follow_boundary(&mut self, group: GroupId, boundary: Boundary) {
         let Some(uplink) = &mut self.clients.router.by_group[group].uplink else { return };
         match boundary.kind() {
-            BoundaryKind::Start | BoundaryKind::LateStart if group != FIRST_GROUP => {
+            BoundaryKind::Start | BoundaryKind::LateStart => {
                 uplink.stage = UplinkStage::Started;
                 self.clients.retry_unsent_calls();
             }

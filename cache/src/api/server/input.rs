@@ -6,13 +6,13 @@ use bytes::Bytes;
 use triune_member::Stages;
 use triune_transport::{GroupId, NodeId};
 
-use crate::messages::{ConnectionId, DurableResult, Member, SourceEvent, TxnId, UserResult};
+use crate::messages::{ConnectionId, DurableResult, Member, TxnId, UserResult};
 use crate::model::acl::Users;
 use crate::model::partition::Ownership;
 use crate::model::publication::Publication;
 use crate::scripting::{Round, ScriptHost};
 use crate::store::txn::Txn;
-use crate::{ChangedKeys, MarkedKey, ReadyKey};
+use crate::{ChangedKeys, ReadyKey};
 
 /// Everything that happens to a server, apart from bytes that clients send.
 #[derive(Debug)]
@@ -29,37 +29,29 @@ pub enum Input {
     /// earlier terms. It may begin to serve.
     Begin(GroupId, u64),
     /// This member's replica of the group has loaded or changed its record of slots and owners. This input must keep
-    /// its order with `Begin` and `Conclude`.
+    /// its order with `Begin`.
     Ownership(GroupId, Box<Ownership>),
-    /// The group's log has invalidated these memory-class keys recently, perhaps under another owner.
-    Marked(GroupId, Vec<MarkedKey>),
-    /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
+    /// The leadership of this term is about to be transferred. Choose one of these members, preferably the
     /// first, and respond with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends. If the
     /// candidate is this member, it goes on leading in a new term.
     HandOver(GroupId, u64, Vec<NodeId>),
     /// This member is shutting down, so it accepts no further handover.
     Stopping,
-    /// Memory pressure on this member started or ended. Its memory-class values do not grow meanwhile.
-    ShortOfMemory(bool),
     /// The complete member list has changed.
     Members(Vec<Member>),
     /// Another member's [`Effect::Send`](crate::api::server::Effect::Send) has arrived.
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
     PeerDown(NodeId),
-    /// Lock the transaction's memory-class keys, run its scripts, and respond with
-    /// [`Effect::Prepared`](crate::api::server::Effect::Prepared).
+    /// Run the transaction's scripts, and respond with [`Effect::Prepared`](crate::api::server::Effect::Prepared).
     Prepare(TxnId, Txn),
     /// The member has accepted the [`Effect::Prepared`](crate::api::server::Effect::Prepared) of a transaction with
     /// scripts.
     Proposed(TxnId),
     /// This member has applied a transaction that publishes these messages.
     Published(GroupId, Vec<Publication>),
-    /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
-    /// precedes `Begin` of the given term.
-    RestoreLocks(u64, TxnId, Txn),
-    /// Unlock the transaction's keys. The flag says whether its compares were true. `None` if it was not executed.
-    Conclude(TxnId, Option<bool>),
+    /// The transaction of a `Prepare` has ended before its response, so its scripts need not run.
+    Abandon(TxnId),
     /// The result of the [`Effect::Durable`](crate::api::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     #[cfg(feature = "testing")]
@@ -76,11 +68,6 @@ pub enum Input {
     DurableChanges(GroupId, ChangedKeys),
     /// The count of changes of this member's replica of a data group. It follows `DurableChanges`, and precedes `Begin`.
     ChangeCount(GroupId, u64),
-    /// A change or a value of the source, the store that the keys of `--cache-bind` read through to.
-    Source(SourceEvent),
-    /// A write to the source waits for an [`Effect::Synced`](crate::api::server::Effect::Synced) of this revision or a later
-    /// one.
-    Sync(u64),
     /// The result of [`Round::run`].
     Scripts(Box<Round>),
     /// The user table has changed. It must precede the result of the request that changed it.
@@ -103,15 +90,12 @@ impl Input {
             | Self::Gossip(group, ..)
             | Self::Begin(group, _)
             | Self::Ownership(group, _)
-            | Self::Marked(group, _)
             | Self::Published(group, _)
             | Self::DurableReady(group, _)
             | Self::DurableReleased(group)
             | Self::DurableChanges(group, _)
             | Self::ChangeCount(group, _) => Some(*group),
-            Self::Prepare(id, _) | Self::Proposed(id) | Self::RestoreLocks(_, id, _) | Self::Conclude(id, _) => {
-                Some(id.group())
-            }
+            Self::Prepare(id, _) | Self::Proposed(id) | Self::Abandon(id) => Some(id.group()),
             _ => None,
         }
     }
@@ -119,7 +103,8 @@ impl Input {
 
 impl Round {
     /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
-    pub fn run(self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
-        Input::Scripts(self.run_tasks(host))
+    pub fn run(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
+        self.run_tasks(host);
+        Input::Scripts(self)
     }
 }

@@ -10,8 +10,8 @@
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `leader/router/` | leaders, slots and links |
-//! | `Owner` | `leader/owner/` | one group's values, key locks and rounds of scripts, for one term |
-//! | `Transfers` | `leader/transfer/` | values in transit from one owner to another |
+//! | `Owner` | `leader/owner/` | one group's subscriptions and rounds of scripts, for one term |
+//! | `Transfers` | `leader/transfer/` | registrations, handovers and slot migration |
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
@@ -23,7 +23,6 @@ mod routing;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use triune_transport::Nanos;
 
 pub use self::input::Input;
@@ -43,9 +42,9 @@ pub use crate::messages::{ClientKind, MemoryUsage, Tuning, TxnResult};
 use crate::messages::{FIRST_GROUP, TICK};
 use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
-use crate::{EventClasses, Splices, Stats};
+use crate::{EventClasses, Splices};
 
-/// All Redis connections of one member and, while the member leads, the values of the memory class.
+/// All Redis connections of one member and, while the member leads, a group's subscriptions and scripts.
 ///
 /// The shell exchanges bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
 /// events with [`step`](Self::step). Whenever [`has_effects`](Self::has_effects) is true, it calls
@@ -66,7 +65,7 @@ impl Server {
         let next_tick = time.now;
         Self {
             clients: Clients::new(Router::new(settings, time)),
-            transfers: Transfers::new(),
+            transfers: Transfers::default(),
             txn_calls: BTreeMap::new(),
             next_tick,
         }
@@ -145,15 +144,10 @@ impl Server {
                 }
             }
             Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
-            Input::Marked(group, keys) => router.with_owner(group, |owner, _| owner.transfer.logged_marks = keys),
             Input::HandOver(group, epoch, candidates) => {
                 self.transfers.begin_handover(router, group, epoch, candidates)
             }
             Input::Stopping => self.transfers.begin_stop(),
-            Input::ShortOfMemory(is_short) => {
-                router.is_short_of_memory = is_short;
-                router.configure_owners();
-            }
             Input::Members(members) => router.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
             Input::PeerDown(node) => {
@@ -164,14 +158,7 @@ impl Server {
             Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
             Input::Proposed(id) => router.with_owner(id.group(), |owner, _| owner.on_proposed(id)),
             Input::Published(group, publications) => self.on_published(group, publications),
-            Input::RestoreLocks(epoch, id, txn) => {
-                if epoch == router.by_group[id.group()].epoch {
-                    router.with_owner(id.group(), |owner, _| owner.restore_locks(id, txn));
-                }
-            }
-            Input::Conclude(id, succeeded) => {
-                router.with_owner(id.group(), |owner, time| owner.conclude(time, id, succeeded))
-            }
+            Input::Abandon(id) => router.with_owner(id.group(), |owner, _| owner.abandon(id)),
             Input::DurableReleased(group) => self.on_released(group),
             #[cfg(feature = "testing")]
             Input::Durable(call, result) => self.on_durable_result(call, result),
@@ -183,8 +170,6 @@ impl Server {
             Input::DurableInstalled => self.clients.on_durable_installed(),
             Input::DurableChanges(group, keys) => self.on_durable_changes(group, keys),
             Input::ChangeCount(group, count) => router.with_owner(group, |owner, _| owner.set_change_count(count)),
-            Input::Source(event) => router.for_each_owner(|owner, time| owner.on_source(time, &event)),
-            Input::Sync(revision) => router.sync(revision),
             Input::Scripts(round) => self.on_round(*round),
             Input::Users(users) => self.clients.set_users(users),
             Input::User(call, result) => self.clients.on_user_result(call, result),
@@ -194,7 +179,7 @@ impl Server {
         }
     }
 
-    /// Returns whether [`take_effects`](Self::take_effects) is due. Commands that run in place cause no effects.
+    /// Returns whether [`take_effects`](Self::take_effects) is due.
     pub fn has_effects(&self) -> bool {
         self.clients.router.needs_flush || !self.clients.router.effects.is_empty()
     }
@@ -218,7 +203,7 @@ impl Server {
             return Nanos::ZERO;
         }
         let owner = self.clients.router.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
-        self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.clients.next_deadline())
+        self.next_tick.min(owner).min(self.clients.next_deadline())
     }
 
     /// Returns the connections that wait for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`].
@@ -250,20 +235,15 @@ impl Server {
 
     /// Returns the totals since the start.
     pub fn counters(&self) -> Counters {
-        Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters() }
+        self.clients.counters()
     }
 
-    /// Returns the eviction policy of the durable class, which `CONFIG SET` can change.
-    pub const fn durable_policy(&self) -> crate::Policy {
-        self.clients.router.settings.durable_policy
+    /// Returns the eviction policy, which `CONFIG SET` can change.
+    pub const fn policy(&self) -> crate::Policy {
+        self.clients.router.settings.policy
     }
 
-    /// Returns the stats of the memory class in the groups that this member leads, if any.
-    pub fn stats(&self) -> Option<Stats> {
-        self.clients.router.owners().map(Owner::stats).reduce(Stats::plus)
-    }
-
-    /// Returns the current stats.
+    /// Returns the memory of the buffers.
     #[inline]
     #[cfg(feature = "testing")]
     pub fn memory_usage(&self) -> MemoryUsage {
@@ -275,45 +255,8 @@ impl Server {
         self.clients.router.settings.maxmemory
     }
 
-    /// Does under a millisecond of defragmentation, if needed. Returns whether to call again soon.
-    ///
-    /// Defragmentation depends on memory addresses, which are not deterministic, so it changes no other state. The
-    /// shell calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
-    /// shell has no chance to.
-    pub(crate) fn defragment(&mut self) -> bool {
-        self.clients.router.defragment()
-    }
-
-    /// Starts no further scripts, and kills those that are slow and have not written. Returns whether [`Self::save`]
-    /// would find all values. If not, continue with the events and call it again.
-    pub fn prepare_save(&mut self) -> bool {
-        self.clients.router.for_each_owner(Owner::end_scripts);
-        !self.clients.router.owners().any(Owner::has_lent_values)
-    }
-
-    /// Stops all owners and passes the values to `write`, as records for [`Self::load`]. O(keys).
-    ///
-    /// The values that a script is using are left out: see [`Self::prepare_save`].
-    ///
-    /// # Errors
-    /// The first error of `write`.
-    pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        for group in Vec::from_iter(self.clients.router.by_group.groups()) {
-            // Without a leader the owner stops, and passes its values to `transfers`. The term is not used.
-            self.set_leader(group, None, 0);
-            self.transfers.save(&self.clients.router, group, &mut write)?;
-        }
-        Ok(())
-    }
-
-    /// Loads the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
-    /// values are used only if all its records arrive.
-    pub fn load(&mut self, record: Bytes) -> bool {
-        self.transfers.load(&mut self.clients.router, record)
-    }
-
-    /// Checks the memory accounting, calls, waiters, key locks and ownership against each other. It is meant for tests,
-    /// after [`step`](Self::step) or [`receive`](Self::receive). O(keys + connections).
+    /// Checks the memory accounting, calls, waiters and ownership against each other. It is meant for tests,
+    /// after [`step`](Self::step) or [`receive`](Self::receive). O(connections).
     ///
     /// # Panics
     /// If an invariant is broken, which is a bug in this crate.
@@ -328,13 +271,11 @@ impl Server {
     fn on_wake(&mut self) {
         let now = self.clients.router.time.now;
         self.clients.router.for_each_owner(Owner::wake);
-        self.transfers.wake(now);
         self.clients.wake();
         self.watch_rounds();
 
         if now >= self.next_tick {
             self.next_tick = now.after(TICK);
-            self.clients.router.evict_under_pressure();
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;
             router.for_each_owner(|owner, _| owner.allow_lease_request());
@@ -355,7 +296,7 @@ impl Server {
         loop {
             self.run_owners(clock);
             if self.clients.limit_memory() {
-                // Evictions cause notifications and invalidations.
+                // A connection that was closed may have had subscriptions or a job.
                 self.run_owners(clock);
             }
             self.follow_layout();

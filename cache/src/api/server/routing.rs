@@ -64,16 +64,13 @@ impl Server {
             None => self.end_term(group, "this member no longer leads"),
             Some(_) if is_same_term && leader == followed => {}
             Some(node) => {
-                // A previous owner whose connection broke has probably crashed.
-                let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
-                state.terms_seen += u64::from(!is_same_term);
                 if state.unused_since.is_some() {
                     self.deactivate(group);
                 }
                 self.end_term(group, "a new term started");
                 self.clients.router.by_group[group].epoch = epoch;
                 if self.clients.router.is_active(group) {
-                    self.begin_term(group, node, lost);
+                    self.begin_term(group, node);
                 }
             }
         }
@@ -81,18 +78,17 @@ impl Server {
     }
 
     /// Becomes the owner of an active group in its current term, or opens a link to `leader`.
-    pub(super) fn begin_term(&mut self, group: GroupId, leader: NodeId, lost: Option<NodeId>) {
+    pub(super) fn begin_term(&mut self, group: GroupId, leader: NodeId) {
         let router = &self.clients.router;
         debug!(
             node = router.settings.node.0,
             group = group.0,
             epoch = router.by_group[group].epoch,
             owner = leader.0,
-            unreachable = lost.map(|node| node.0),
             "cache owner changed after a leader election"
         );
         if leader == router.settings.node {
-            self.become_owner(group, lost);
+            self.become_owner(group);
         } else {
             self.open_uplink(group, leader);
         }
@@ -132,17 +128,10 @@ impl Server {
         }
     }
 
-    /// Passes a frame from another member to the transfer or the link that it belongs to.
+    /// Passes a frame from another member to the link that it belongs to.
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
         let Ok(frame) = Frame::decode(frame) else { return };
         let router = &mut self.clients.router;
-        // The ack for a chunk of transferred values names its stream, and no term.
-        if let Some(ack) = &frame.ack {
-            return self.transfers.on_ack(router.time.now, ack);
-        }
-        if let Some(probe) = frame.chunk_probe {
-            return self.transfers.on_probe(router, from, probe);
-        }
 
         let group = GroupId(frame.group);
         // A frame of another term is dropped. If its sender is ahead, it retransmits the frame.
@@ -151,9 +140,7 @@ impl Server {
         }
 
         router.needs_flush = true;
-        if let Some(message) = &frame.chunk {
-            self.transfers.on_chunk(router, group, from, message);
-        } else if router.by_group[group].owner.is_some() {
+        if router.by_group[group].owner.is_some() {
             self.on_frame_from_member(group, from, &frame);
         } else {
             self.on_frame_from_owner(group, from, &frame);
@@ -165,8 +152,8 @@ impl Server {
         if let Some(uplink) = router.by_group[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
             uplink.connected = false;
         }
-        self.transfers.on_successor_down(group, node);
-        // An element popped for a dead member would be lost. A live member resends its jobs.
+        self.transfers.on_candidate(router, group, node, false);
+        // The clients of a dead member may retry elsewhere. A live member resends its jobs.
         router.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
@@ -196,23 +183,17 @@ impl Server {
         }
     }
 
-    /// Returns a finished round to its owner, and proposes its writes if they are durable.
+    /// Returns a finished round to its owner, and proposes its writes.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
         let group = round.group;
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
-        let (notification, effect) = owner.end_round(&router.time, round, call);
+        let (notification, effect) = owner.end_round(round, call);
         if matches!(effect, Some(Effect::Durable(..))) && group != FIRST_GROUP {
             owner.begin_request(call, None);
         }
-        // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.
-        router.configure_owners();
-        // Eviction and defragmentation need the keyspace. Under steady load the next round takes it in this same step,
-        // so this is the only chance.
-        self.clients.limit_memory();
-        self.defragment();
-        self.clients.router.effects.extend(effect);
+        router.effects.extend(effect);
         self.announce_scripts(group, notification);
     }
 
@@ -235,16 +216,14 @@ impl Server {
         }
     }
 
-    fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>) {
+    fn become_owner(&mut self, group: GroupId) {
         let router = &mut self.clients.router;
-        // This includes `lost`. After a false crash hint, that member still has subscribers.
+        // This includes an unreachable predecessor. After a false crash hint, that member still has subscribers.
         let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
         let owner =
             Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
         router.set_owner(group, Some(owner));
-        router.configure_owners();
-        let is_cold = router.by_group[group].terms_seen == 1;
-        self.transfers.begin_succession(router, group, lost, is_cold);
+        self.transfers.begin_term(group);
         self.clients.register_with_owner(group);
     }
 
@@ -253,8 +232,7 @@ impl Server {
         let state = &self.clients.router.by_group[group];
         // A group without slots has nothing more to publish.
         let had_owner = (state.owner.is_some() || state.uplink.is_some()) && state.unused_since.is_none();
-        // The values are retained first, while the owner and its links still show which replies may be lost.
-        self.transfers.end_succession(&mut self.clients.router, group);
+        self.transfers.end_term(&mut self.clients.router, group);
         if let Some(owner) = self.clients.router.set_owner(group, None) {
             for (node, message) in owner.end(reason) {
                 self.send_to_clients(group, node, message);
@@ -265,7 +243,6 @@ impl Server {
             self.clients.on_owner_ended(group);
         }
         self.clients.end_drain(group);
-        self.clients.router.share_memory();
         self.clients.retry_jobs(group);
     }
 
@@ -290,6 +267,9 @@ impl Server {
             }
             match message {
                 ToOwner::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
+                ToOwner::Successor(is_ready) => {
+                    self.transfers.on_candidate(&mut self.clients.router, group, from, is_ready)
+                }
                 message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),
             }
         }
@@ -313,7 +293,7 @@ impl Server {
         else {
             return;
         };
-        // The owner still has its values, so the term continues with a new link.
+        // The term continues with a new link.
         if frame.closed {
             debug!(node = router.settings.node.0, group = group.0, "cache owner closed the link; reconnecting");
             self.clients.on_link_closed(group);

@@ -79,5 +79,5 @@ pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitReque
     }
 }
 
-const ONLY_CACHE: &str = "UNSUPPORTED this server cannot commit across stores, classes or groups; that needs a binary with \
+const ONLY_CACHE: &str = "UNSUPPORTED this server cannot commit across stores or groups; that needs a binary with \
     the key-value store, the cache and the queue";

@@ -1,5 +1,4 @@
-//! Executes [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the
-//! member.
+//! Executes [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request to the member.
 //!
 //! The event loop and the script threads both use it.
 
@@ -7,13 +6,10 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use triune_member::MemberClient;
-use triune_member::api::{Call, RequestError};
 use triune_transport::GroupId;
 
-use crate::Classes;
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
-use crate::store::{CacheReply, CacheStore, Query};
 
 /// Calls the member until the request has its result. A read can turn out to need the log, and then takes two calls.
 pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, request: DurableRequest) -> DurableResult {
@@ -26,16 +22,5 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
             Continue(next) => next,
             Break(result) => return result,
         };
-    }
-}
-
-/// Returns which databases are durable, according to this member's replica. It needs no leader, and may be stale.
-///
-/// # Errors
-/// If the member cannot serve the read.
-pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, RequestError> {
-    match member_client.execute(Call::read_local::<CacheStore>(Query::Ownership)).await?.downcast() {
-        Some(CacheReply::Ownership(ownership)) => Ok(ownership.layout.classes()),
-        other => unreachable!("unexpected response {other:?}"),
     }
 }

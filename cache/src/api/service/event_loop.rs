@@ -13,14 +13,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{AbortHandle, JoinSet, yield_now};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use triune_listener::ConnectionLimit;
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
 use triune_member::MemberClient;
 use triune_member::api::Request;
-use triune_storage::Disk;
 use triune_transport::Nanos;
 
 use super::commits::{self, Commits};
@@ -29,18 +28,16 @@ use super::handle::{BoundPort, Inbox, Message, ServiceStats};
 use super::scripts::{Host, ScriptRequest};
 use super::socket::DirectSocket;
 use super::users::{self, UserFeed};
-use super::{Source, durable, recording, saved, workers};
+use super::{durable, recording, workers};
 use crate::api::hosting::{self, SERVICE};
 use crate::api::server::{self, DurableResult, Effect, Input, Settings};
-use crate::messages::{Mode, SourceEvent};
+use crate::messages::Mode;
 
 pub(super) struct EventLoop {
     redis: Rc<Redis>,
     inbox: Inbox,
     member_client: Arc<MemberClient>,
     logins: Logins,
-    /// The store that the cache reads through to, if any keys are bound to one.
-    source: Option<Arc<dyn Source>>,
     /// Runs the transactions across stores. `None` until the application has supplied it.
     commits: Option<Arc<dyn Commits>>,
     /// `None` while no port is open.
@@ -54,18 +51,10 @@ pub(super) struct EventLoop {
     /// The channel on which script threads send commands to the server.
     script_requests: mpsc::UnboundedSender<ScriptRequest>,
     server_commands: mpsc::UnboundedReceiver<ScriptRequest>,
-    /// Set once the service is to save its values and stop, with the time of that request.
-    saving: Option<(Arc<dyn Disk>, Instant)>,
 }
 
 impl EventLoop {
-    pub(super) fn new(
-        settings: Settings,
-        inbox: Inbox,
-        logins: Logins,
-        source: Option<Arc<dyn Source>>,
-        recorder: Recorder,
-    ) -> Self {
+    pub(super) fn new(settings: Settings, inbox: Inbox, logins: Logins, recorder: Recorder) -> Self {
         let member_client = Arc::clone(logins.member_client());
         let users = UserFeed::new(logins.clone());
         let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, member_client.topology()));
@@ -76,7 +65,6 @@ impl EventLoop {
             inbox,
             member_client,
             logins,
-            source,
             commits: None,
             limit: None,
             tasks: JoinSet::new(),
@@ -84,7 +72,6 @@ impl EventLoop {
             coordinators: HashMap::new(),
             script_requests,
             server_commands,
-            saving: None,
         }
     }
 
@@ -136,11 +123,6 @@ impl EventLoop {
                     return Ok(());
                 }
             }
-            if let Some((disk, since)) = &self.saving
-                && saved::try_save(&**disk, &mut self.redis.server.borrow_mut(), since.elapsed())
-            {
-                return Ok(());
-            }
 
             self.redis.server.borrow_mut().take_effects(&mut effects);
             // The state is published before the effects run. Other threads drop the changes of replicated keys unless
@@ -161,13 +143,6 @@ impl EventLoop {
             if deadline < armed_for {
                 armed_for = deadline;
                 timer.as_mut().reset(Instant::now() + deadline.since((self.inbox.shared.now)()).into());
-            }
-
-            let has_more_to_defragment = self.redis.server.borrow_mut().defragment();
-            if has_more_to_defragment {
-                // The clients get a turn after each slice.
-                self.redis.has_effects.notify_one();
-                yield_now().await;
             }
         }
     }
@@ -208,11 +183,6 @@ impl EventLoop {
             Message::Departure(sender) => {
                 let _gone = sender.send(self.redis.server.borrow().departure());
             }
-            Message::Load(disk, done) => {
-                saved::load(&*disk, &mut self.redis.server.borrow_mut());
-                let _gone = done.send(());
-            }
-            Message::Save(disk) => self.saving = Some((disk, Instant::now())),
             Message::Stop => return Break(()),
         }
         Continue(())
@@ -259,12 +229,6 @@ impl EventLoop {
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::User(call, result.await))) });
                 self.calls.insert(call, task);
             }
-            Effect::Load(load) => {
-                let source = self.source.as_ref().expect("only bound keys are loaded");
-                let value = source.load(Arc::clone(&self.member_client), &load);
-                self.tasks.spawn_local(async move { Ok(Some(Input::Source(SourceEvent::Loaded(load, value.await)))) });
-            }
-            Effect::Synced(revision) => self.inbox.shared.synced_revision.send_modify(|synced| *synced = revision),
             Effect::Scripts(round) => {
                 let clock = Arc::clone(&self.inbox.shared);
                 let member_client = Arc::clone(&self.member_client);
@@ -281,10 +245,10 @@ impl EventLoop {
             Effect::HandedOver(group, epoch, to) => {
                 self.notify_member(move || Request::HandedOver { group, epoch, to })
             }
-            Effect::DurablePolicy(group) => {
+            Effect::Policy(group) => {
                 // Retries can overtake each other, so each one reads the newest value.
                 let redis = Rc::clone(&self.redis);
-                self.notify_member(move || hosting::durable_policy(group, redis.server.borrow().durable_policy()));
+                self.notify_member(move || hosting::policy(group, redis.server.borrow().policy()));
             }
             Effect::Routing => {
                 let redis = Rc::clone(&self.redis);
@@ -297,7 +261,6 @@ impl EventLoop {
                     let _gone = coordinator.send(result);
                 }
             }
-            Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {
                 tracing::warn!(%group, "the cache has no lease after a failed leadership transfer; starting another transfer");
                 self.notify_member(move || Request::Resign(group));
@@ -317,12 +280,8 @@ impl EventLoop {
     fn publish_stats(&self) {
         let mut server = self.redis.server.borrow_mut();
         server.set_rejected_connections(self.limit.as_ref().map_or(0, ConnectionLimit::rejected));
-        let stats = ServiceStats {
-            counters: server.counters(),
-            clients: self.redis.clients(),
-            used: server.capacities_used(),
-            memory: server.stats(),
-        };
+        let stats =
+            ServiceStats { counters: server.counters(), clients: self.redis.clients(), used: server.capacities_used() };
         *self.inbox.shared.stats.lock() = stats;
     }
 }

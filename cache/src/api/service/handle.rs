@@ -17,19 +17,17 @@ use triune_listener::{Acceptor, Client, ConnectionLimit};
 use triune_member::api::{Call, Header, Output, RequestError, Status};
 use triune_member::clock::SharedClock;
 use triune_member::{MemberClient, Observer, Topology};
-use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 use triune_txn::global::ForwardedCall;
 
 use super::commits::Commits;
 use super::local::LocalConnection;
 use super::survey::Survey;
-use crate::Stats;
 use crate::api::hosting;
 use crate::api::server::{
     Capacities, Clock, Counters, Departure, DurableResult, Input, Lease, Leases, Reading, TxnCall,
 };
-use crate::messages::{ClientKind, Mode, SourceEvent};
+use crate::messages::{ClientKind, Mode};
 use crate::store::{Forwarder, ReplicaSizes};
 
 /// A handle to one member's cache thread. Cloning is cheap.
@@ -61,8 +59,6 @@ pub(super) struct Shared {
     pub(super) is_spread: AtomicBool,
     /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
     pub(super) txn_bytes_max: Arc<AtomicU64>,
-    /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
-    pub(super) synced_revision: watch::Sender<u64>,
     /// Each task that has a port or a socket on the main runtime holds a receiver of this.
     pub(super) sockets_on_workers: watch::Sender<()>,
     /// The monotonic clock by which leases expire.
@@ -81,8 +77,6 @@ pub(super) enum Message {
     /// The receiver of a `Forward` was dropped before it had the result.
     Abandon,
     Departure(oneshot::Sender<Departure>),
-    Load(Arc<dyn Disk>, oneshot::Sender<()>),
-    Save(Arc<dyn Disk>),
     Stop,
 }
 
@@ -104,20 +98,17 @@ pub(crate) struct ServiceStats {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
     pub(crate) used: Capacities,
-    /// The stats of the memory class. `None` unless this member is an owner.
-    pub(crate) memory: Option<Stats>,
 }
 
 impl ServiceStats {
     fn export(&self, page: &mut Page) {
-        let Self { counters, clients, memory, .. } = self;
+        let Self { counters, clients, .. } = self;
         page.gauge("triune_redis_clients", "Open Redis connections", *clients);
         page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
         page.counter("triune_redis_commands", "Redis commands processed", counters.commands);
         let seconds = counters.command_micros as f64 / 1e6;
         page.counter("triune_redis_command_seconds", "Time spent on Redis commands, excluding blocking", seconds);
         page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
-        page.counter("triune_redis_near_hits", "Reads served from the near cache", counters.near_hits);
         page.counter(
             "triune_redis_invalidations",
             "Invalidation messages sent to tracking clients",
@@ -142,33 +133,6 @@ impl ServiceStats {
         ];
         let closed = closed.map(|(reason, count)| ([("reason", reason)], ConstCounter::new(count)));
         page.family("triune_redis_closed", "Redis connections closed by the server", closed);
-
-        page.counter(
-            "triune_cache_memory_losses",
-            "Failovers to this member that lost the keys of the memory databases",
-            counters.memory_losses,
-        );
-        page.gauge(
-            "triune_cache_is_owner",
-            "Whether this member holds the memory databases",
-            u64::from(memory.is_some()),
-        );
-        let Some(stats) = memory else { return };
-        page.gauge("triune_cache_used_bytes", "Bytes used by the memory databases", stats.used_bytes);
-        page.gauge(
-            "triune_cache_keys",
-            "Keys in the memory databases",
-            stats.databases.iter().map(|db| db.keys).sum::<u64>(),
-        );
-        page.counter("triune_cache_hits", "Keyspace hits in memory databases in this term", stats.hits);
-        page.counter("triune_cache_misses", "Keyspace misses in memory databases in this term", stats.misses);
-        page.counter("triune_cache_expired", "Keys expired in this term", stats.expired);
-        page.counter("triune_cache_evicted", "Keys evicted in this term", stats.evicted);
-        page.counter(
-            "triune_cache_dropped_marks",
-            "Marks of invalidated keys dropped early from memory databases in this term",
-            stats.dropped_marks,
-        );
     }
 }
 
@@ -181,7 +145,6 @@ impl CacheService {
             wants_durable_changes: AtomicBool::new(false),
             is_spread: AtomicBool::new(false),
             txn_bytes_max: Arc::default(),
-            synced_revision: watch::Sender::new(0),
             sockets_on_workers: watch::Sender::new(()),
             now,
             cluster,
@@ -212,7 +175,7 @@ impl CacheService {
         LocalConnection::new(self.connect(client, ClientKind::Console))
     }
 
-    /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
+    /// Enables transactions across stores and groups. Call it before the ports are opened.
     ///
     /// The service drops `commits` when it stops, so `commits` may keep a clone of `self`.
     pub fn set_commits(&self, commits: Arc<dyn Commits>) {
@@ -221,17 +184,15 @@ impl CacheService {
 
     /// Returns the hits and the misses of the reads that this member has run, in all databases. `status` is its own.
     pub fn hits_and_misses(&self, status: &Status) -> (u64, u64) {
-        let durable: crate::store::Report = status.reports.get();
-        let (hits, misses) = self.stats().memory.map_or((0, 0), |stats| (stats.hits, stats.misses));
-        (durable.hits + hits, durable.misses + misses)
+        let report: crate::store::Report = status.reports.get();
+        (report.hits, report.misses)
     }
 
     /// Returns what the plan of a slot migration needs to know of this member. `status` is its own.
     pub fn survey(&self, status: &Status) -> Survey {
-        let ServiceStats { counters, memory, .. } = self.stats();
+        let counters = self.stats().counters;
         Survey {
             replicas: status.reports.get::<ReplicaSizes>().0,
-            memory_class: memory.map(Into::into).unwrap_or_default(),
             maxmemory: self.shared.txn_bytes_max.load(Ordering::Relaxed),
             cross_slot_requests: counters.cross_slot_requests,
             cross_slot_examples: counters.cross_slot_examples.into_iter().flatten().map(str::to_owned).collect(),
@@ -243,36 +204,7 @@ impl CacheService {
         self.shared.stats.lock().clone()
     }
 
-    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are
-    /// acknowledged.
-    pub fn source_event(&self, event: SourceEvent) {
-        self.input(Input::Source(event));
-    }
-
-    /// Waits until no member can return a value that the source had before `revision`. Returns false if the cache
-    /// stops.
-    pub async fn sync(&self, revision: u64) -> bool {
-        let mut synced = self.shared.synced_revision.subscribe();
-        self.input(Input::Sync(revision));
-        tokio::select! {
-            reached = synced.wait_for(|synced| *synced >= revision) => reached.is_ok(),
-            () = self.stopped() => false,
-        }
-    }
-
-    /// Reads the values that [`Self::save`] wrote. It must finish before the member starts.
-    pub(crate) async fn load(&self, disk: Arc<dyn Disk>) {
-        let (done, loaded) = oneshot::channel();
-        self.send(Message::Load(disk, done));
-        let _stopped = loaded.await;
-    }
-
-    /// Writes the memory class to a file and stops the service. It waits a few seconds for a running script.
-    pub(crate) fn save(&self, disk: Arc<dyn Disk>) {
-        self.send(Message::Save(disk));
-    }
-
-    /// Returns whether a stopping member must still wait for its values to reach a successor.
+    /// Returns whether a stopping member must still wait for a successor.
     pub(crate) async fn departure(&self) -> Departure {
         let (sender, departure) = oneshot::channel();
         self.send(Message::Departure(sender));
@@ -393,19 +325,24 @@ impl Service for CacheService {
 impl Collector for CacheService {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         self.stats().export(page);
-        let Some(crate::store::Report { prepared, votes, hits, misses, dropped_marks }) =
-            member.map(|member| member.status.reports.get())
-        else {
-            return;
-        };
-        page.gauge("triune_cache_holds", "Prepared cross-group transactions that still hold key locks", prepared);
-        page.counter("triune_cache_votes", "Votes on cross-group transactions since cluster bootstrap", votes);
-        page.counter("triune_cache_durable_hits", "Keyspace hits in durable databases on this member", hits);
-        page.counter("triune_cache_durable_misses", "Keyspace misses in durable databases on this member", misses);
+        let Some(member) = member else { return };
+        let report: crate::store::Report = member.status.reports.get();
+        page.gauge(
+            "triune_cache_holds",
+            "Prepared cross-group transactions that still hold key locks",
+            report.prepared,
+        );
+        page.counter("triune_cache_votes", "Votes on cross-group transactions since cluster bootstrap", report.votes);
+        page.gauge("triune_cache_used_bytes", "Bytes used by the keys on this member", report.used_bytes);
+        page.gauge("triune_cache_keys", "Keys on this member", report.keys);
+        page.counter("triune_cache_hits", "Keyspace hits on this member", report.hits);
+        page.counter("triune_cache_misses", "Keyspace misses on this member", report.misses);
+        page.counter("triune_cache_expired", "Keys expired on this member", report.expired);
+        page.counter("triune_cache_evicted", "Keys evicted on this member", report.evicted);
         page.counter(
-            "triune_cache_durable_dropped_marks",
-            "Marks of invalidated keys dropped early from the replicas on this member",
-            dropped_marks,
+            "triune_cache_dropped_marks",
+            "Marks of invalidated keys dropped early on this member",
+            report.dropped_marks,
         );
     }
 }

@@ -2,12 +2,11 @@
 //!
 //! ```text
 //! sockets ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
-//!                                                └─▶ MemberClient (durable class, transactions), peer transport
+//!                                                └─▶ MemberClient (keys, transactions), peer transport
 //! ```
 //!
-//! If the main runtime has several workers, they read and write the sockets (`workers.rs`). Otherwise the thread does,
-//! and at the owner a memory-class command then involves no other thread. The thread runs even if the Redis ports are
-//! closed, because any member can become the owner.
+//! If the main runtime has several workers, they read and write the sockets (`workers.rs`). Otherwise the thread does.
+//! It runs even if the Redis ports are closed, because any member can become a group's owner.
 
 mod commits;
 mod connection;
@@ -18,7 +17,6 @@ mod local;
 mod machine;
 mod recording;
 mod relay;
-mod saved;
 mod scripts;
 mod socket;
 mod survey;
@@ -28,35 +26,29 @@ mod workers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::{fmt, io, thread};
+use std::{io, thread};
 
 use async_trait::async_trait;
-use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, LocalOptions};
 use triune_listener::login::random;
 use triune_listener::{BindError, HostPort, Listeners, Protocol, ServeError};
-use triune_member::MemberClient;
 use triune_member::clock::boot_time;
 use triune_member::host::{Departure, Host, HostedService};
-use triune_member::settings::Invalid;
-use triune_storage::Disk;
-use triune_transport::Nanos;
 
 pub use self::commits::{Commits, Exec, ExecError};
-pub use self::durable::local_classes;
 use self::event_loop::EventLoop;
 pub use self::handle::CacheService;
 use self::handle::{BoundPort, ServiceStats};
 pub use self::local::LocalConnection;
 pub use self::survey::Survey;
+use crate::Budget;
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
-use crate::messages::{Load, Mode, SourceValue};
+use crate::messages::Mode;
 pub use crate::model::resp::Reply;
 use crate::store::durable::RequestLimit;
 use crate::store::{CacheDecisions, CacheStore, CurrentMaxMemory, Forwarder, Limits, limits};
-use crate::{Budget, Classes};
 
 /// A port for Redis clients.
 #[derive(Clone, Debug)]
@@ -69,29 +61,13 @@ pub struct Port {
     pub advertise: HostPort,
 }
 
-/// The backing store of read-through keys. It reports its changes to [`CacheService::source_event`].
-pub trait Source: fmt::Debug + Send + Sync {
-    /// Reads a key. `None` means that the read has failed, and the owner retries immediately.
-    fn load(&self, member_client: Arc<MemberClient>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
-}
-
 /// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis
 /// port.
 ///
 /// # Errors
-/// If a setting is invalid, keys are [bound](Settings::bind) without a `source`, or the thread cannot start.
-pub(crate) fn start(
-    host: &mut Host,
-    listeners: &Listeners,
-    settings: &Settings,
-    source: Option<Arc<dyn Source>>,
-) -> Result<CacheService, ServeError> {
+/// If a setting is invalid, or the thread cannot start.
+pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Result<CacheService, ServeError> {
     settings.validate()?;
-    if source.is_none() && !settings.bind.is_empty() {
-        return Err(
-            Invalid { path: "cache.bind", expected: "no bindings, because there is no store to read from" }.into()
-        );
-    }
     let maxmemory = settings.maxmemory.bytes(host.settings().memory);
     let window_ms = settings.invalidation_window.as_millis().try_into().unwrap_or(u64::MAX);
     host.set_replicated_limit(limits::INVALIDATION_WINDOW_MS, window_ms);
@@ -110,7 +86,7 @@ pub(crate) fn start(
             .thread_stack_size(Round::STACK_BYTES)
             .build_local(LocalOptions::default())?;
         // Waking a task is cheaper than waking the future of `block_on`.
-        runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source, recorder).run()))?
+        runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, recorder).run()))?
     };
     let thread =
         thread::Builder::new().name("cache".into()).spawn(run).map_err(|error| ServeError::Thread("cache", error))?;
@@ -126,13 +102,10 @@ pub(crate) fn start(
     };
     measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
     measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
-    measure(limits::FILL_BYTES, |stats| stats.used.fill_bytes as u64);
-    measure(limits::MARK_BYTES, |stats| stats.memory.map_or(0, |memory| memory.mark_bytes));
 
     host.add_store::<CacheStore>(Limits {
         turn_budget: Budget(20_000_000),
-        first_classes: settings.memory_databases.unwrap_or(Classes::ALL_DURABLE),
-        policy: settings.durable_policy,
+        policy: settings.maxmemory_policy,
         maxmemory,
     });
     host.add_store::<CacheDecisions>(());
@@ -165,34 +138,19 @@ pub(crate) async fn listen(
 }
 
 fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::Settings {
-    if settings.maxmemory_policy.evicts() && settings.memory_databases.is_none() {
-        tracing::warn!(
-            "--maxmemory-policy has no effect unless the cluster has memory databases; for durable databases, use \
-             --cache-durable-policy"
-        );
-    }
     let member = host.settings();
     server::Settings {
         node: host.node(),
         seed: u64::from_le_bytes(random()),
-        classes: settings.memory_databases,
         cluster_database: settings.cluster_database,
         maxmemory,
         policy: settings.maxmemory_policy,
-        durable_policy: settings.durable_policy,
-        // The near-cache TTL is part of the protocol between members: a new owner waits this long for its predecessor's
-        // entries to expire.
-        near_cache_ttl: Nanos::from_millis(50),
-        drift_ppm: member.consensus.drift_ppm,
-        bindings: settings.bind.clone(),
         tracking_table_max_keys: 1_000_000,
         connections_max: member.limits.len(limits::CONNECTIONS),
         capacities: Capacities {
             script_bytes: member.limits.len(limits::SCRIPT_BYTES),
             tracking_bytes: member.limits.len(limits::TRACKING_BYTES),
-            fill_bytes: member.limits.len(limits::FILL_BYTES),
         },
-        mark_limits: limits::of_marks(&member.limits),
         request_limit: RequestLimit(settings.request_bytes_max),
         busy_reply_threshold_ms: 5000,
         keyspace_events: settings.notify_keyspace_events,
@@ -210,10 +168,6 @@ struct Thread {
 
 #[async_trait]
 impl HostedService for Thread {
-    async fn load(&mut self, disk: Arc<dyn Disk>) {
-        self.cache.load(disk).await;
-    }
-
     async fn failure(&self) -> String {
         self.cache.stopped().await;
         "the cache's thread terminated".into()
@@ -232,11 +186,8 @@ impl HostedService for Thread {
     }
 
     /// Waits until the ports and all connections are closed.
-    async fn close(&mut self, disk: Option<Arc<dyn Disk>>) {
-        match disk {
-            Some(disk) => self.cache.save(disk),
-            None => self.cache.stop(),
-        }
+    async fn close(&mut self) {
+        self.cache.stop();
         let Some(thread) = self.thread.take() else { return };
         if let Ok(Ok(Err(error))) = tokio::task::spawn_blocking(|| thread.join()).await {
             tracing::error!(%error, "the cache's thread failed");

@@ -10,11 +10,9 @@ use crate::store::KeyspaceSize;
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Survey {
-    /// The durable keys of each replica, by the number of its group.
+    /// The keys of each replica, by the number of its group.
     pub replicas: BTreeMap<u32, KeyspaceSize>,
-    /// The keys of the memory class, in all groups that the member leads.
-    pub memory_class: KeyspaceSize,
-    /// The member's limit for each class. 0 means no limit.
+    /// The member's limit. 0 means no limit.
     pub maxmemory: u64,
     /// The requests since the member's start that get `CROSSSLOT` if their slots are in different groups.
     pub cross_slot_requests: u64,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
-use crate::messages::{CommitRequest, ConnectionId, DurableRequest, DurableResult, Load, TxnId, UserRequest};
+use crate::messages::{CommitRequest, ConnectionId, DurableRequest, DurableResult, TxnId, UserRequest};
 use crate::scripting::Round;
 use crate::store::txn::Txn;
 
@@ -23,31 +23,23 @@ pub enum Effect {
     Commit(u64, CommitRequest),
     /// Execute the request and respond with [`Input::User`](crate::api::server::Input::User) under the same number.
     User(u64, UserRequest),
-    /// Read the read-through source, and respond with [`SourceEvent::Loaded`](crate::SourceEvent::Loaded).
-    Load(Load),
-    /// No member can return a value that the source had before this revision any more. Acknowledge the writes to the
-    /// source that wait for this.
-    Synced(u64),
     /// Call [`Round::run`] on another thread.
     Scripts(Box<Round>),
     /// Cancel this durable, commit or user request. It has no waiter any more.
     Cancel(u64),
-    /// Propose this transaction to the log. It carries the results of its compares and reads on the owner's keys, which
-    /// are now locked, and those of its scripts. If the owner could not evaluate it, it has no results, and the log
-    /// rejects it.
+    /// Propose this transaction to the log. It carries the outcome of its scripts. If the owner could not run them, it
+    /// has none, and the log rejects it.
     Prepared(TxnId, Txn),
     /// This member leads but has released its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
-    /// Give [`Server::durable_policy`](crate::api::server::Server::durable_policy) to the store of this group.
-    DurablePolicy(GroupId),
+    /// Give [`Server::policy`](crate::api::server::Server::policy) to the store of this group.
+    Policy(GroupId),
     /// Give [`Server::routing`](crate::api::server::Server::routing) to the store of group 0.
     Routing,
     /// The result of [`Server::call`](crate::api::server::Server::call) with this number.
     Answer(u64, DurableResult),
-    /// Write this warning to the log.
-    Warn(String),
-    /// The owner needs its lease. A leader gets one only on request, and an idle group is quiescent and has none.
+    /// The owner needs its lease, which it gets only on request.
     Lease(GroupId),
-    /// Transfer the leadership of this term to this member. `None` if no candidate accepted the values.
+    /// Transfer the leadership of this term to this member. `None` if no candidate is ready for it.
     HandedOver(GroupId, u64, Option<NodeId>),
 }

@@ -1,4 +1,4 @@
-//! A data group's owner serves the durable class too, for the members that do not lead the group.
+//! A data group's owner makes the requests of the members that do not lead the group.
 //!
 //! Most members have no replica of a data group. So they forward their durable requests to the owner, which makes them as
 //! calls to its own member. In the other direction, the owner passes on what its replica applies: keys that have become
@@ -31,6 +31,8 @@ pub(super) struct Forwarded {
     pub(super) running: BTreeMap<u64, Option<Caller>>,
     /// The other members that have commands which block on durable keys.
     waiting_members: BTreeSet<NodeId>,
+    /// The members that have clients with `CLIENT TRACKING`.
+    tracking_members: BTreeSet<NodeId>,
     /// The replica's count of changes when the term began.
     pub(super) first_change_count: u64,
     /// The replica's count of changes now.
@@ -46,8 +48,17 @@ impl Forwarded {
         }
     }
 
+    pub(super) fn set_has_trackers(&mut self, node: NodeId, has_trackers: bool) {
+        if has_trackers {
+            self.tracking_members.insert(node);
+        } else {
+            self.tracking_members.remove(&node);
+        }
+    }
+
     /// Drops the callers on a member whose link has closed.
     pub(super) fn forget(&mut self, node: NodeId) {
+        self.tracking_members.remove(&node);
         self.waiting_members.remove(&node);
         for caller in self.running.values_mut() {
             caller.take_if(|(from, _)| *from == node);
@@ -56,10 +67,10 @@ impl Forwarded {
 }
 
 impl Owner {
-    /// Whether a durable request may start. A handover waits until no key is locked, so the finish of a transaction passes a
-    /// frozen owner.
+    /// Whether a durable request may start. The finish of a transaction passes a frozen owner, so that its keys
+    /// do not stay locked during the change of term.
     pub(crate) fn accepts_request(&self, is_finish: bool) -> bool {
-        self.transfer.stage != Stage::Frozen || (is_finish && !self.publishing.has_ended)
+        self.stage != Stage::Frozen || (is_finish && !self.publishing.has_ended)
     }
 
     /// Takes the forwarded requests that may start now. Pass each to [`Self::begin_request`].
@@ -107,7 +118,7 @@ impl Owner {
 
     /// Whether a member has clients with `CLIENT TRACKING`.
     pub(crate) fn has_tracking_members(&self) -> bool {
-        !self.coherence.tracking_members.is_empty()
+        !self.forwarded.tracking_members.is_empty()
     }
 
     pub(crate) fn set_change_count(&mut self, count: u64) {
@@ -135,7 +146,7 @@ impl Owner {
         }
         if self.has_tracking_members() {
             for changes in Changes::of(keys) {
-                let members = &self.coherence.tracking_members;
+                let members = &self.forwarded.tracking_members;
                 self.outbox.extend(members.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
             }
         }

@@ -10,6 +10,8 @@
 //! 1. After `Start`, a member gets every publication of this owner that matches its subscriptions. A backlog keeps them
 //!    for the members that have not registered yet.
 //! 2. No command whose publications would follow `End` takes effect.
+//! 3. `End` is sent only when the members have the replies to their `PUBLISH` commands. A member without a reply sends
+//!    the command to the next owner, and a subscriber that stayed connected would get the message twice.
 //!
 //! A planned handover waits for `End` to arrive, so it disconnects no subscriber. An owner that crashes sends none.
 
@@ -18,7 +20,7 @@ use std::mem;
 
 use triune_transport::NodeId;
 
-use super::{Owner, Stage};
+use super::Owner;
 use crate::messages::{Boundary, BoundaryKind, Publication, ToClients};
 
 #[derive(Debug, Default)]
@@ -32,6 +34,8 @@ pub(super) struct Publishing {
     /// All publications of this owner, while any member is awaited.
     backlog: Vec<Publication>,
     backlog_bytes: usize,
+    /// Whether a link has a reply to `PUBLISH` that its member has not acknowledged.
+    has_unacknowledged_reply: bool,
     pub(super) has_ended: bool,
 }
 
@@ -74,6 +78,10 @@ impl Owner {
         self.publishing.has_ended && self.outbox.is_empty()
     }
 
+    pub(crate) fn set_has_unacknowledged_reply(&mut self, has_reply: bool) {
+        self.publishing.has_unacknowledged_reply = has_reply;
+    }
+
     /// Sends a publication once the lease is confirmed. Returns the number of subscriptions that it matches.
     pub(super) fn publish(&mut self, publication: Publication) -> usize {
         self.start_publishing();
@@ -105,7 +113,7 @@ impl Owner {
 
     /// Sends the start and the backlog to the members that have just registered.
     pub(super) fn start_publishing(&mut self) {
-        if self.publishing.registered.is_empty() || self.transfer.owner_number.is_none() {
+        if self.publishing.registered.is_empty() || self.owner_number.is_none() {
             return;
         }
         for node in mem::take(&mut self.publishing.registered) {
@@ -126,11 +134,6 @@ impl Owner {
         }
     }
 
-    /// Whether a handover has stopped this owner, and no member or transaction is still expected.
-    pub(super) fn is_quiesced(&self) -> bool {
-        self.transfer.stage == Stage::Frozen && self.absent.is_empty() && self.key_locks.is_empty()
-    }
-
     /// Sends `End` to the members, unless a publication or a durable request is pending.
     pub(super) fn end_publishing(&mut self) {
         if self.publishing.has_ended || self.has_pending_publications() {
@@ -143,14 +146,20 @@ impl Owner {
     }
 
     fn has_pending_publications(&self) -> bool {
+        // This member's own clients get their replies directly.
+        let is_remote_reply = |(node, message): &(NodeId, ToClients)| {
+            *node != self.node && matches!(message, ToClients::Reply(reply) if reply.has_published)
+        };
         self.scripts.is_committing_publications()
             || !self.forwarded.running.is_empty()
             || self.unconfirmed.iter().any(|(_, message)| matches!(message, ToClients::Publication(_)))
+            || self.publishing.has_unacknowledged_reply
+            || self.outbox.iter().any(is_remote_reply)
     }
 
-    /// A boundary reveals no value, so it needs no lease.
+    /// A boundary needs no lease.
     fn send_boundary(&mut self, node: NodeId, kind: BoundaryKind) {
-        let owner_number = self.transfer.owner_number.unwrap_or_default();
+        let owner_number = self.owner_number.unwrap_or_default();
         let change_count =
             if kind == BoundaryKind::End { self.forwarded.change_count } else { self.forwarded.first_change_count };
         self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), owner_number, change_count })));

@@ -1,19 +1,17 @@
-//! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
+//! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits it.
 //!
-//! In the durable class, a round runs speculatively on the replica's keyspace, and its writes are then logged. The
-//! commit conflicts if a key that the round has read has changed meanwhile, which the leader normally prevents.
+//! A round runs speculatively on the replica's keyspace, and its writes are then logged. The commit conflicts if a key
+//! that the round has read has changed meanwhile, which the store normally prevents.
 //!
 //! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
 //!
 //! ```text
-//! queue ─▶ gathered ─▶ running ─┬─ memory class ──────────────▶ replies
-//!   ▲                           └─ durable class ─▶ committing ─┤
-//!   └──────────────────────── conflict ─────────────────────────┘
+//! queue ─▶ gathered ─▶ running ─▶ committing ─┬─▶ replies
+//!   ▲                                         │
+//!   └──────────────── conflict ───────────────┘
 //! ```
-//! A memory-class round borrows the keyspace. An empty one takes its place meanwhile, and no command runs on that.
 
-use std::collections::BTreeSet;
 use std::mem;
 use std::ops::ControlFlow::Break;
 use std::sync::Arc;
@@ -22,8 +20,9 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::effect::Effect;
+use super::slots::Placement;
 use super::txn_scripts::ScriptedTxn;
-use super::{Attempt, Caller, Owner};
+use super::{Caller, Owner};
 use crate::messages::{
     DurableRequest, DurableResult, FIRST_GROUP, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status,
     TICK, for_each_command,
@@ -31,9 +30,9 @@ use crate::messages::{
 use crate::model::error::{Error, ErrorCode};
 use crate::model::hash::Hasher;
 use crate::scripting::runtime::{Control, KILLED};
-use crate::scripting::{Engine, FAILURES_MAX, Failure, LateJobs, Round, Store, Task, Workspace, write_stats};
+use crate::scripting::{Engine, FAILURES_MAX, Failure, LateJobs, Round, Task, Workspace, write_stats};
 use crate::store::durable::RequestLimit;
-use crate::{Batch, Class, Command, End, Flags, Keyspace, Protocol, Stats, Writer};
+use crate::{Batch, Command, End, Flags, Protocol, Writer};
 
 #[derive(Debug)]
 pub(super) struct Scripts {
@@ -43,25 +42,13 @@ pub(super) struct Scripts {
     engine: Option<Engine>,
     pub(super) gathered: Vec<Task>,
     running: Option<Watched>,
-    pub(super) lent: Option<Box<Lent>>,
-    /// The durable round whose commit is in the log: the number of the request and the jobs.
+    /// The round whose commit is in the log: the number of the request and the jobs.
     committing: Option<(u64, Vec<Task>)>,
-    /// Set while a transaction across stores runs in place of a durable round.
+    /// Set while a transaction across stores runs in place of a round.
     pub(super) txn: Option<ScriptedTxn>,
-    /// The number of consecutive durable rounds that conflicted. After several, a round has only one job.
+    /// The number of consecutive rounds that conflicted. After several, a round has only one job.
     conflicts: u32,
     must_flush: bool,
-    /// The values are about to be saved, so no round may begin.
-    pub(super) has_ended: bool,
-}
-
-/// What the owner keeps while a round has the keyspace.
-#[derive(Debug)]
-pub(super) struct Lent {
-    pub(super) stats: Stats,
-    /// The read-through keys that were loaded or unloaded meanwhile, or `None` for all. Writes to their source do not
-    /// wait for the round, so `take_keyspace_back` replays these changes in the real keyspace.
-    bound_keys: Option<BTreeSet<Bytes>>,
 }
 
 /// What the owner keeps of the running round, to report it as busy or to stop it.
@@ -79,7 +66,7 @@ struct Watched {
 }
 
 impl Watched {
-    /// Whether a durable job may still join the round.
+    /// Whether a job may still join the round.
     fn admits(&self, time: &Reading, job: &Job) -> bool {
         // `SCRIPT KILL` must not wait behind the script that it is meant for.
         let may_interrupt =
@@ -122,42 +109,21 @@ impl Scripts {
             engine: Some(Engine::new(seed)),
             gathered: Vec::new(),
             running: None,
-            lent: None,
             committing: None,
             txn: None,
             conflicts: 0,
             must_flush: false,
-            has_ended: false,
         }
     }
 
-    /// Whether a round has the keyspace or is about to get it.
-    pub(super) fn reserves_keyspace(&self) -> bool {
-        self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
-    }
-
-    /// Whether a durable round could begin now, with no other job in it.
+    /// Whether a round could begin now, with no other job in it.
     pub(super) const fn is_idle(&self) -> bool {
         let has_round = self.running.is_some() || !self.gathered.is_empty();
-        !has_round && self.committing.is_none() && self.txn.is_none() && !self.has_ended
+        !has_round && self.committing.is_none() && self.txn.is_none()
     }
 
     pub(super) fn is_committing_publications(&self) -> bool {
         self.committing.as_ref().is_some_and(|(_, tasks)| has_publications(tasks))
-    }
-
-    /// Whether a deferred job waits for a round, and not for a key lock.
-    pub(super) fn delays(&self, job: &Job) -> bool {
-        job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
-    }
-
-    /// Records that a read-through key has changed while a round has the keyspace. `None` represents all such keys.
-    pub(super) fn record_bound_key(&mut self, key: Option<&Bytes>) {
-        let Some(lent) = &mut self.lent else { return };
-        match (&mut lent.bound_keys, key) {
-            (Some(keys), Some(key)) if keys.len() < BOUND_KEYS_MAX => _ = keys.insert(key.clone()),
-            _ => lent.bound_keys = None,
-        }
     }
 
     /// Records that the group has a new layout of slots. Later jobs wait for the next round.
@@ -174,7 +140,6 @@ impl Scripts {
     #[cfg(feature = "testing")]
     pub(super) fn check_invariants(&self) {
         assert_ne!(self.engine.is_some(), self.running.is_some(), "the interpreter is not with its round");
-        assert!(self.lent.is_none() || self.running.is_some(), "the keyspace is lent to no round");
         assert!(self.gathered.is_empty(), "jobs are gathered, but their round has not begun");
     }
 }
@@ -187,41 +152,26 @@ impl Owner {
             return None;
         }
         let Scripts { gathered, running, committing, txn, conflicts, .. } = &self.scripts;
-        let class = class_of(&job);
-        let is_free = match class {
-            // A script can touch any key.
-            Class::Memory => self.key_locks.is_empty(),
-            Class::Durable => {
-                committing.is_none() && txn.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2)
-            }
-        };
+        let is_free = committing.is_none() && txn.is_none() && (gathered.is_empty() || *conflicts < FAILURES_MAX / 2);
         // The changes of a round are reported under one tracker.
-        let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
+        let is_alike = |task: &Task| task.job.batch.tracker == job.batch.tracker;
         let may_join = |first: &Task| is_alike(first) && !runs_alone(&first.job) && !runs_alone(&job);
         let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
+        let has_round = running.as_ref().is_none_or(|round| round.admits(time, &job));
         // A script may call `PUBLISH`, and cannot wait then. So the round waits for what `PUBLISH` would wait for.
-        let may_publish = !self.congested && self.absent.is_empty();
-        let has_round = running.as_ref().is_none_or(|round| class == Class::Durable && round.admits(time, &job));
-        if !(has_round && is_free && fits && may_publish && self.serves(time))
-            || self.scripts.has_ended
-            || self.backlogs.is_full(node)
-            || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
-        {
+        if !(has_round && is_free && fits && self.may_publish() && self.serves(time)) || self.backlogs.is_full(node) {
             return Some(job);
         }
-        match self.divert(node, &job) {
-            Some(Attempt::Done(reply)) => {
-                self.reply((node, job.call), reply);
+
+        match self.placement_of(&job) {
+            Placement::Here => {}
+            Placement::Arriving => return Some(job),
+            Placement::Elsewhere => {
+                self.reply((node, job.call), self.redirection());
                 return None;
             }
-            Some(_) => return Some(job),
-            // Slots are moving to this group. Their memory-class keys have arrived, but the durable ones come later.
-            None if class == Class::Durable && self.transfer.has_received => return Some(job),
-            None => {}
         }
-        if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
-            self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
-        } else if let Some(Watched { callers, open_to: Some((late_jobs, _)), .. }) = &mut self.scripts.running {
+        if let Some(Watched { callers, open_to: Some((late_jobs, _)), .. }) = &mut self.scripts.running {
             callers.push((node, job.call));
             late_jobs.lock().push(Task { arrived, node, job, ..Task::default() });
         } else {
@@ -236,26 +186,12 @@ impl Owner {
         if mem::take(&mut scripts.must_flush) {
             engine.runtime.flush_scripts();
         }
-        let store = if scripts.reserves_keyspace() {
-            scripts.lent = Some(Box::new(Lent { stats: self.keyspace.stats(), bound_keys: Some(BTreeSet::new()) }));
-            let mut substitute = Keyspace::new(self.keyspace.hash_seed());
-            substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
-            Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
-        } else {
-            let mut workspace = Workspace::new(
-                self.group,
-                self.keyspace.slots(),
-                self.keyspace.classes,
-                scripts.request_limit,
-                scripts.conflicts,
-            );
-            workspace.is_always_logged = scripts.txn.is_some();
-            Store::Durable(Box::new(workspace))
-        };
+        let mut workspace = Workspace::new(self.group, self.slots.clone(), scripts.request_limit, scripts.conflicts);
+        workspace.is_always_logged = scripts.txn.is_some();
         let tasks = mem::take(&mut scripts.gathered);
         let control = Arc::<Control>::default();
         let late_jobs = LateJobs::default();
-        let is_open = |first: &&Task| scripts.lent.is_none() && scripts.conflicts == 0 && !runs_alone(&first.job);
+        let is_open = |first: &&Task| scripts.conflicts == 0 && !runs_alone(&first.job);
         let open_to = tasks.first().filter(is_open).map(|first| (late_jobs.clone(), first.job.batch.tracker));
         scripts.running = Some(Watched {
             open_to,
@@ -269,22 +205,14 @@ impl Owner {
             },
             is_busy: false,
         });
-        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks, late_jobs })));
-    }
-
-    pub(crate) fn end_scripts(&mut self, time: &Reading) {
-        self.scripts.has_ended = true;
-        if let Some(round) = self.scripts.running.as_ref().filter(|round| round.is_killable(time)) {
-            round.control.stop(Error::new(KILLED));
-        }
-    }
-
-    pub(crate) fn has_lent_values(&self) -> bool {
-        self.scripts.lent.is_some()
-    }
-
-    pub(crate) fn has_busy_script(&self) -> bool {
-        self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
+        effects.push(Effect::Scripts(Box::new(Round {
+            group: self.group,
+            control,
+            engine,
+            workspace,
+            tasks,
+            late_jobs,
+        })));
     }
 
     /// Whether this owner has started `round`. False for the round of an earlier owner.
@@ -292,15 +220,10 @@ impl Owner {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
 
-    /// Returns a notification for the members, and the effect that proposes a durable round. The result of a commit is
+    /// Returns a notification for the members, and the effect that proposes a round. The result of a commit is
     /// expected under the number `call`.
-    pub(crate) fn end_round(
-        &mut self,
-        time: &Reading,
-        round: Round,
-        call: u64,
-    ) -> (Option<ScriptNotification>, Option<Effect>) {
-        let Round { mut engine, store, mut tasks, .. } = round;
+    pub(crate) fn end_round(&mut self, round: Round, call: u64) -> (Option<ScriptNotification>, Option<Effect>) {
+        let Round { mut engine, workspace, mut tasks, .. } = round;
         let mut watched = self.scripts.running.take().expect("the round is awaited");
         let notification = Some(mem::take(&mut engine.notification))
             .filter(|notification| watched.is_busy || *notification != ScriptNotification::default());
@@ -308,34 +231,28 @@ impl Owner {
         adopt_calls(&mut tasks, &watched.callers);
         tasks.append(&mut watched.take_late_jobs());
         self.retry_deferred();
-        match store {
-            Store::Memory(keyspace) => {
-                self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
-                self.finish_tasks(tasks);
-            }
-            Store::Durable(workspace) if self.scripts.txn.is_some() => {
-                return (notification, Some(self.end_txn_scripts(*workspace, tasks)));
-            }
-            Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
-                // The messages, which in a data group include keyspace notifications, could no longer be delivered. The
-                // round has changed nothing, so the next owner runs it again.
-                (Some(commit), _)
-                    if self.publishing.has_ended && (self.group != FIRST_GROUP || has_publications(&tasks)) =>
-                {
-                    self.defer_tasks(tasks);
-                    if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
-                        let request = DurableRequest::ReleaseLoan(read_set.loan);
-                        return (notification, Some(Effect::Durable(call, self.group, request)));
-                    }
+        if self.scripts.txn.is_some() {
+            return (notification, Some(self.end_txn_scripts(workspace, tasks)));
+        }
+        match (workspace.commit, workspace.failure) {
+            // The messages, which in a data group include keyspace notifications, could no longer be delivered. The
+            // round has changed nothing, so the next owner runs it again.
+            (Some(commit), _)
+                if self.publishing.has_ended && (self.group != FIRST_GROUP || has_publications(&tasks)) =>
+            {
+                self.defer_tasks(tasks);
+                if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
+                    let request = DurableRequest::ReleaseLoan(read_set.loan);
+                    return (notification, Some(Effect::Durable(call, self.group, request)));
                 }
-                (Some(commit), _) => {
-                    self.scripts.committing = Some((call, tasks));
-                    return (notification, Some(Effect::Durable(call, self.group, commit)));
-                }
-                (None, Some(Failure::Unavailable(error))) => self.reject_round(tasks, &Reply::rejected(error)),
-                (None, Some(Failure::Recalled)) => self.reject_first(tasks),
-                (None, _) => self.defer_tasks(tasks),
-            },
+            }
+            (Some(commit), _) => {
+                self.scripts.committing = Some((call, tasks));
+                return (notification, Some(Effect::Durable(call, self.group, commit)));
+            }
+            (None, Some(Failure::Unavailable(error))) => self.reject_round(tasks, &Reply::rejected(error)),
+            (None, Some(Failure::Recalled)) => self.reject_first(tasks),
+            (None, _) => self.defer_tasks(tasks),
         }
         (notification, None)
     }
@@ -375,7 +292,7 @@ impl Owner {
     /// Enforces the time limits. Returns a notification if a script is busy.
     pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<ScriptNotification> {
         let round = self.scripts.running.as_mut()?;
-        if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
+        if time.now.since(round.began) > ROUND_TIME_MAX {
             let has_stopped_script = round.control.stop(TOO_SLOW);
             // The round starts again without that script, and the other jobs have not used up the time.
             if has_stopped_script {
@@ -450,41 +367,13 @@ impl Owner {
         match (command.name, script.function) {
             ("function|stats", Some(function)) => write_stats(&function, time.now.since(round.began).as_millis(), out),
             ("function|kill", Some(_)) | ("script|kill", None) => {
-                if round.control.stop(Error::new(KILLED)) {
-                    out.ok()
-                } else {
-                    out.error(UNKILLABLE)
-                }
+                // Nothing has changed before the commit, so even a script that has written can be stopped.
+                round.control.stop(Error::new(KILLED));
+                out.ok();
             }
             (_, function) => out.error(busy_error(function.is_some())),
         }
         Some(Reply::single(bytes))
-    }
-
-    fn take_keyspace_back(&mut self, time: &Reading, keyspace: Keyspace, tracker: Option<u64>) {
-        let substitute = mem::replace(&mut self.keyspace, keyspace);
-        self.drain_changes(tracker);
-        self.keyspace.report_changes(false);
-        let bound_keys = self.scripts.lent.take().and_then(|lent| lent.bound_keys);
-        if bound_keys.is_none() {
-            self.keyspace.unload_all(time.unix_ms);
-        }
-        for key in bound_keys.into_iter().flatten() {
-            let db = substitute.bindings().database(&key);
-            let value = substitute.stored(db, &key).and_then(|entry| entry.string().ok());
-            if substitute.needs_load(db, &key) {
-                self.keyspace.unload(&key, time.unix_ms);
-            } else {
-                self.keyspace.load(key, value, time.unix_ms);
-            }
-        }
-        self.update_reporting();
-        self.keyspace.track_ready(!self.blocked.is_empty());
-        // Expired keys are normally removed at a wake-up. Under steady load the next round takes the keyspace in this
-        // same step, so this is the only chance.
-        self.remove_expired_and_orphans(time);
-        self.drain_changes(None);
-        self.serve_waiters(time);
     }
 
     /// Sends the publications and replies of a round. Tasks without a reply go back to the queue.
@@ -558,10 +447,6 @@ fn has_publications(tasks: &[Task]) -> bool {
     tasks.iter().any(|task| !task.publications.is_empty())
 }
 
-fn class_of(job: &Job) -> Class {
-    if job.context.as_ref().is_some_and(|context| context.is_durable) { Class::Durable } else { Class::Memory }
-}
-
 fn runs_alone(job: &Job) -> bool {
     job.context.as_ref().is_some_and(|context| context.runs_alone)
 }
@@ -571,16 +456,13 @@ fn busy_error(is_function: bool) -> String {
     format!("BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
 }
 
-const BOUND_KEYS_MAX: usize = 4096;
 const ROUND_JOBS_MAX: usize = 256;
-/// How long after its start a durable round accepts further jobs.
+/// How long after its start a round accepts further jobs.
 const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
 /// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
 /// `SCRIPT KILL` that waited so long would time out at its own member.
 const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
 /// The commit must follow within [`ReadSet::AGE_MS_MAX`](crate::ReadSet::AGE_MS_MAX).
-const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
-const TOO_SLOW: Error = Error::new("LIMIT a script in a durable database may run for 30 s; nothing was changed");
+const ROUND_TIME_MAX: Nanos = Nanos::from_secs(30);
+const TOO_SLOW: Error = Error::new("LIMIT a script may run for 30 s; nothing was changed");
 const CONTENDED: &str = "TRYAGAIN other clients keep interrupting this script; nothing was changed";
-const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
-    wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";

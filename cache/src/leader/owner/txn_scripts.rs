@@ -1,28 +1,26 @@
 //! Runs the scripts of a transaction across stores or groups, before the leader proposes it.
 //!
-//! The transaction's durable steps become the only job of a round, which runs on another thread speculatively on the
+//! The transaction's steps become the only job of a round, which runs on another thread speculatively on the
 //! replica's keyspace (`scripting/`). Unlike other rounds, it has no log entry of its own and no receipt: its outcome
 //! goes into the transaction (`store/txn/scripts.rs`), which the log applies at most once.
 //!
 //! ```text
 //! Task::Scripts ─ no round is in the way ─▶ running ─ Effect::Prepared ─▶ returned ─ Input::Proposed ─▶ done
 //! ```
-//! No other durable round begins until the store has the transaction back. Otherwise that round could get the keyspace
+//! No other round begins until the store has the transaction back. Otherwise that round could get the keyspace
 //! first, and its writes would invalidate the outcome.
 
 use triune_transport::Nanos;
 
-use super::Owner;
 use super::effect::Effect;
-use super::transfer::Stage;
-use crate::Class;
+use super::{Owner, Stage};
 use crate::messages::{Context, DurableRequest, Job, Reading, Status, TICK, TxnId};
 use crate::model::error::Error;
 use crate::scripting::runtime::Control;
 use crate::scripting::{Task, Workspace};
 use crate::store::txn::{SpeculativeResult, Txn};
 
-/// The transaction that has the owner's next durable round, or has had the last.
+/// The transaction that has the owner's next round, or has had the last.
 #[derive(Debug)]
 pub(super) enum ScriptedTxn {
     Running { id: TxnId, txn: Box<Txn>, stopwatch: Stopwatch },
@@ -53,6 +51,20 @@ impl Stopwatch {
 }
 
 impl Owner {
+    /// Queues a transaction whose scripts are to run.
+    pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
+        // A request that arrives before this member has applied the earlier terms is left over from one of them.
+        if self.begun {
+            self.queue.push_back((time.now, super::Task::Scripts(id, txn)));
+        }
+    }
+
+    /// Drops a transaction that has ended before it got its round.
+    pub(crate) fn abandon(&mut self, id: TxnId) {
+        self.retry_deferred();
+        self.queue.retain(|(_, task)| !matches!(task, super::Task::Scripts(queued, _) if *queued == id));
+    }
+
     /// Starts a round for a transaction with scripts. Returns the transaction if it has to be deferred.
     pub(super) fn start_txn_scripts(
         &mut self,
@@ -61,17 +73,10 @@ impl Owner {
         txn: Txn,
         effects: &mut Vec<Effect>,
     ) -> Option<Txn> {
-        // The handover to a successor waits for this transaction's key locks. The log's rejection releases them.
-        if self.transfer.stage == Stage::Frozen && txn.uses(Class::Memory) {
-            effects.push(Effect::Prepared(id, txn));
-            return None;
-        }
-        // While slots move to this group, their durable keys arrive after those of the memory class.
-        let has_keys = self.transfer.stage == Stage::Serving && !self.transfer.has_received;
-        if !has_keys || !self.scripts.is_idle() {
+        if self.stage != Stage::Serving || !self.scripts.is_idle() {
             return Some(txn);
         }
-        let serves_all = txn.keys(Class::Durable).all(|(_, key)| self.keyspace.serves_key(key));
+        let serves_all = txn.key_names().all(|key| self.serves_key(key));
         let Some(scripts) = txn.scripts.as_deref().filter(|_| serves_all) else {
             // A key's slot is in another group, and a script would fail for that. Without an outcome, the log rejects
             // the transaction, and its coordinator looks the slot up again.
@@ -85,7 +90,6 @@ impl Owner {
             is_cluster: scripts.is_cluster,
             has_sources: true,
             sources: scripts.sources.clone(),
-            is_durable: true,
             runs_alone: true,
             is_transaction: true,
             ..Context::default()
@@ -100,7 +104,7 @@ impl Owner {
     /// Handles the finished round of a transaction, and returns the effect that passes the transaction on.
     pub(super) fn end_txn_scripts(&mut self, workspace: Workspace, mut tasks: Vec<Task>) -> Effect {
         let Some(ScriptedTxn::Running { id, txn, .. }) = self.scripts.txn.take() else {
-            unreachable!("no other durable round runs while there is a transaction");
+            unreachable!("no other round runs while there is a transaction");
         };
         self.scripts.txn = Some(ScriptedTxn::Returned(id));
 
@@ -112,15 +116,13 @@ impl Owner {
             return Effect::Prepared(id, *txn);
         };
         let replies = match reply.status() {
-            // A member that shuts down kills its script. A SQL source must not reject a transaction for that.
-            Status::Rejected if self.scripts.has_ended => return Effect::Prepared(id, *txn),
             Status::Rejected => Err(&*reply.bytes),
             _ => Ok((0..reply.ends.len()).map_while(|index| reply.part(index)).collect()),
         };
         Effect::Prepared(id, txn.with_outcome(SpeculativeResult { writes, replies, publications }))
     }
 
-    /// Records that the store has a transaction with scripts back, so that the next durable round may begin.
+    /// Records that the store has a transaction with scripts back, so that the next round may begin.
     pub(crate) fn on_proposed(&mut self, id: TxnId) {
         if matches!(self.scripts.txn, Some(ScriptedTxn::Returned(returned)) if returned == id) {
             self.scripts.txn = None;

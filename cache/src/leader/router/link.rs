@@ -17,9 +17,9 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use crate::messages::{ChunkAck, ChunkMessage, ChunkProbe, Envelope, Status, ToClients};
+use crate::messages::{Envelope, Status, ToClients};
 
-/// What the servers of two members send each other: a chunk of a link's stream, or a message of a transfer.
+/// What the servers of two members send each other: a part of a link's stream.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Frame {
     /// The term of the owner.
@@ -48,31 +48,11 @@ pub(crate) struct Frame {
     /// The `pass` of a received frame that followed a gap.
     #[prost(uint64, optional, tag = "9")]
     gap_in_pass: Option<u64>,
-    /// A loss probe behind a chunk, or its echo. It belongs to no link.
-    #[prost(message, optional, tag = "12")]
-    pub(crate) chunk_probe: Option<ChunkProbe>,
-    #[prost(uint32, tag = "13")]
+    #[prost(uint32, tag = "10")]
     pub(crate) group: u32,
-    /// A chunk of keys for another owner. A frame with a chunk, or with the `ack` for one, belongs to no link.
-    #[prost(message, optional, boxed, tag = "14")]
-    pub(crate) chunk: Option<Box<ChunkMessage>>,
-    #[prost(message, optional, tag = "15")]
-    pub(crate) ack: Option<ChunkAck>,
 }
 
 impl Frame {
-    pub(crate) fn with_chunk(group: GroupId, epoch: u64, message: ChunkMessage) -> Bytes {
-        Self { group: group.0, epoch, chunk: Some(Box::new(message)), ..Self::default() }.encode_to_vec().into()
-    }
-
-    pub(crate) fn with_ack(ack: ChunkAck) -> Bytes {
-        Self { ack: Some(ack), ..Self::default() }.encode_to_vec().into()
-    }
-
-    pub(crate) fn with_chunk_probe(probe: ChunkProbe) -> Bytes {
-        Self { chunk_probe: Some(probe), ..Self::default() }.encode_to_vec().into()
-    }
-
     /// The response to this frame if its link is closed.
     pub(crate) fn rejection(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
@@ -101,8 +81,10 @@ pub(crate) struct Link {
     publications: VecDeque<(u64, usize)>,
     /// The sum of the sizes in `publications`.
     pub(super) publication_bytes: usize,
-    /// The end position and the call of each reply in `outgoing` whose commands have run.
-    replies: VecDeque<(u64, u64)>,
+    /// The end position of the last reply whose commands have run.
+    reply_end: u64,
+    /// The end position of the last reply to `PUBLISH`.
+    publish_reply_end: u64,
 
     /// Received bytes that are not a whole message yet.
     incoming: BytesMut,
@@ -130,18 +112,26 @@ impl Link {
             self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
             self.publication_bytes += size;
         } else if let Some(ToClients::Reply(reply)) = &envelope.to_clients
-            && reply.status() == Status::Done
+            && matches!(reply.status(), Status::Done | Status::Unknown)
         {
-            self.replies.push_back((self.acknowledged + self.outgoing.len() as u64, reply.call));
+            self.reply_end = self.acknowledged + self.outgoing.len() as u64;
+            if reply.has_published {
+                self.publish_reply_end = self.reply_end;
+            }
         }
     }
 
-    /// The calls that have run, and whose replies the other end has not acknowledged.
-    pub(super) fn unconfirmed_calls(&self) -> impl Iterator<Item = u64> {
-        self.replies.iter().map(|(_, call)| *call)
+    /// Whether the other end has not acknowledged the reply to a job that has run.
+    pub(super) fn has_unacknowledged_reply(&self) -> bool {
+        self.acknowledged < self.reply_end
     }
 
-    pub(super) fn probe(&mut self) {
+    /// Like [`Self::has_unacknowledged_reply`], for `PUBLISH` only.
+    pub(super) fn has_unacknowledged_publish(&self) -> bool {
+        self.acknowledged < self.publish_reply_end
+    }
+
+    pub(crate) fn probe(&mut self) {
         self.probe = true;
     }
 
@@ -245,7 +235,6 @@ impl Link {
         while let Some((_, size)) = self.publications.pop_front_if(|(end, _)| *end <= self.acknowledged) {
             self.publication_bytes -= size;
         }
-        while self.replies.pop_front_if(|(end, _)| *end <= self.acknowledged).is_some() {}
     }
 
     fn next_message(&mut self) -> Option<Envelope> {

@@ -8,9 +8,6 @@
 //! The router is unaware of client connections. It also holds what all parts of a server need while they handle an
 //! event: the settings, the time, and the effects, which are the requests for I/O in the order in which they were made.
 //!
-//! A write to the read-through source waits for a sync: every owner confirms that it has dropped the values from before
-//! the write's revision.
-//!
 //! 1. A group has a local owner or a link to a remote one, never both.
 //! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
 //! 3. Only the *active* groups have owners and links: group 0, and the data groups that have slots or take part in a move.
@@ -18,7 +15,6 @@
 mod forwarding;
 mod link;
 mod members;
-mod memory;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,9 +30,8 @@ pub(crate) use self::forwarding::unavailable;
 pub(crate) use self::link::Frame;
 use self::link::Link;
 pub(crate) use self::members::Node;
-pub(crate) use self::memory::EVICTED_PART;
 use crate::leader::owner::{Effect, Owner};
-use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings, ToOwner};
+use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings};
 use crate::model::partition::{Layout, Ownership, Phase, Routing};
 use crate::slot;
 
@@ -76,10 +71,6 @@ pub(crate) struct Router {
     pub(crate) routing_updates: u64,
     /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::api::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
-    /// Whether this member is near its memory budget.
-    pub(crate) is_short_of_memory: bool,
-    /// The highest revision for which a writer at this member has requested a sync.
-    sync_revision: u64,
 }
 
 /// What a member keeps for each group that it has heard of.
@@ -88,8 +79,6 @@ pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
     /// The last term that had a known leader. 0 until this member learns of one.
     pub(crate) epoch: u64,
-    /// The number of terms that this member has seen since its start.
-    pub(crate) terms_seen: u64,
     /// Whether this member leads in `epoch`, and has applied all entries of earlier terms.
     pub(crate) has_begun: bool,
     /// In group 0, whether this member has stopped following the log.
@@ -103,14 +92,10 @@ pub(crate) struct GroupState {
     pub(crate) owner: Option<Owner>,
     /// The owner's links to the other members.
     pub(crate) downlinks: BTreeMap<NodeId, Link>,
-    /// The highest revision whose sync an owner of this group has confirmed.
-    synced_revision: u64,
     /// Links that the owner closed in this term. Reopening one would run its jobs twice.
     closed_links: BTreeSet<(NodeId, u64)>,
     /// The slots and owners according to this member's replica.
     pub(crate) ownership: Ownership,
-    /// This group's weight when memory is divided.
-    weight: u64,
 }
 
 /// A member's link to the owner on another member.
@@ -165,8 +150,6 @@ impl Router {
             results: Vec::new(),
             routing_updates: 0,
             link_bytes: 0,
-            is_short_of_memory: false,
-            sync_revision: 0,
         }
     }
 
@@ -206,6 +189,24 @@ impl Router {
         std::mem::replace(&mut self.by_group[group].owner, owner)
     }
 
+    /// The group's part of `maxmemory`.
+    pub(crate) fn bytes_max(&self, group: GroupId) -> u64 {
+        self.routing.bytes_max(group, self.settings.maxmemory)
+    }
+
+    /// Gives each owner on this member the current settings.
+    pub(crate) fn configure_owners(&mut self) {
+        for group in self.owned_groups() {
+            if let Some(owner) = &mut self.by_group[group].owner {
+                owner.configure(&self.settings);
+            }
+        }
+    }
+
+    pub(crate) fn measure_links(&mut self) {
+        self.link_bytes = self.groups().flat_map(|group| self.by_group[group].links()).map(Link::buffered_bytes).sum();
+    }
+
     pub(crate) fn group_of(&self, key: &[u8]) -> GroupId {
         self.layout.map.sole_group().unwrap_or_else(|| self.layout.map.group_of(slot(key)))
     }
@@ -233,39 +234,6 @@ impl Router {
             );
             self.layout = self.layout.next();
             self.routing_updates += 1;
-        }
-    }
-
-    /// Whether group 0 has had no owner yet. The first one decides which databases are durable, so no command can be
-    /// routed before it.
-    pub(crate) fn awaits_first_owner(&self) -> bool {
-        // The log numbers the owners of a group from 1.
-        self.by_group[FIRST_GROUP].ownership.owner_number == 0
-    }
-
-    /// Requests confirmation from all owners that their read-through keys are at least as new as this revision.
-    pub(crate) fn sync(&mut self, revision: u64) {
-        if revision > self.sync_revision {
-            self.sync_revision = revision;
-            for group in self.groups() {
-                self.request_sync(group);
-            }
-        }
-    }
-
-    /// Requests the sync from one owner, unless it is already confirmed. A new owner or link needs a new request.
-    pub(crate) fn request_sync(&mut self, group: GroupId) {
-        if self.by_group[group].synced_revision < self.sync_revision {
-            self.send_to_owner(group, ToOwner::Sync(self.sync_revision));
-        }
-    }
-
-    /// Records an owner's confirmation, and reports the revision that all owners have confirmed.
-    pub(crate) fn on_synced(&mut self, group: GroupId, revision: u64) {
-        self.by_group[group].synced_revision = revision.max(self.by_group[group].synced_revision);
-        let by_all = self.groups().map(|group| self.by_group[group].synced_revision).min();
-        if let Some(revision) = by_all {
-            self.effects.push(Effect::Synced(revision));
         }
     }
 
@@ -328,7 +296,8 @@ impl<T: Default> PerGroup<T> {
         }
     }
 
-    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+    #[cfg(feature = "testing")]
+    fn groups(&self) -> impl Iterator<Item = GroupId> {
         once(FIRST_GROUP).chain(self.others.keys().copied())
     }
 

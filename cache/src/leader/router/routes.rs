@@ -21,7 +21,7 @@ impl Router {
         let GroupState { leader, uplink, owner, .. } = &self.by_group[group];
         let is_connected = match (owner, uplink) {
             _ if group == FIRST_GROUP => uplink.as_ref().is_none_or(|uplink| uplink.connected),
-            (Some(owner), _) => owner.transfer.stage != Stage::Frozen,
+            (Some(owner), _) => owner.stage != Stage::Frozen,
             (None, Some(uplink)) => uplink.connected && uplink.stage == UplinkStage::Started,
             (None, None) => false,
         };
@@ -60,7 +60,7 @@ impl Router {
         let is_behind = |(node, link): (&NodeId, &Link)| {
             // In a data group, the `End` boundary also tells a member that its remaining requests have not run.
             let needs_end = group != FIRST_GROUP || owner.has_subscribers_at(*node);
-            (link.publication_bytes > 0 && needs_end) || link.unconfirmed_calls().next().is_some()
+            (link.publication_bytes > 0 && needs_end) || link.has_unacknowledged_reply()
         };
         owner.has_sent_all_publications() && !responsive.any(is_behind)
     }
@@ -163,7 +163,7 @@ impl Router {
         for (node, link) in downlinks {
             link.tick();
             let silence = self.time.now.since(link.last_received_at);
-            // An element that is popped for a dead member would be lost. A live member resends its jobs.
+            // The clients of a dead member may retry elsewhere. A live member resends its jobs.
             if silence >= SUSPECT_AFTER {
                 owner.cancel_member(*node);
             }
@@ -200,17 +200,10 @@ impl Router {
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
         let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         owner.set_congested(congested);
+        owner.set_has_unacknowledged_reply(downlinks.values().any(Link::has_unacknowledged_publish));
         for (node, link) in downlinks {
             owner.set_backlog(*node, link.call_bytes());
         }
-    }
-
-    /// Records the replies that the members have not acknowledged, so that no later owner runs their jobs again. Call
-    /// it before values leave the owner.
-    pub(crate) fn record_unanswered(&mut self, group: GroupId) {
-        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
-        let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
-        owner.record_unanswered(&self.time, sent);
     }
 
     fn close_downlink(&mut self, group: GroupId, node: NodeId, reason: &str) {
@@ -221,7 +214,6 @@ impl Router {
             reason,
             "cache owner closed a member's link"
         );
-        self.record_unanswered(group);
         if let Some(link) = self.by_group[group].downlinks.remove(&node) {
             self.by_group[group].closed_links.insert((node, link.id));
             self.with_owner(group, |owner, _| owner.forget(node));

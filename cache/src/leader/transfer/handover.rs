@@ -1,72 +1,99 @@
-//! Copies an owner's values to the member that is about to become leader.
+//! Prepares a planned change of term, so that it disconnects no client.
 //!
-//! The owner copies them in chunks while it continues serving. When the copy has caught up, the owner freezes: it stops
-//! serving. The last chunk follows once no transaction has keys locked. `Transfers::advance` takes these steps after
-//! each event.
+//! The owner first finds a successor that is alive and up to date, and serves meanwhile. Then it freezes: it starts no
+//! further job or request. Last, it waits until the members have its last publications and replies.
+//! `Transfers::advance` takes these steps after each event.
 //!
 //! ```text
-//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ drain ─ Effect::HandedOver
+//! Input::HandOver ─ ask each candidate ─ one is ready ─ freeze ─ drain ─ Effect::HandedOver
 //! ```
-//! Draining waits until the members have the owner's last publications and replies, so that their clients stay
-//! connected.
-//!
-//! The successor keeps the values, as retained values, until it leads. A frozen owner never serves again: if the
-//! leadership transfer fails, it requests another.
-//!
-//! A member is its own successor if it is about to lead a new term. It then only freezes and drains.
+//! A frozen owner never serves again: if the leadership transfer fails, it requests another. A member is its own
+//! successor if it is about to lead a new term, and then it asks nobody.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::stream::{Address, Sender, State, new_stream};
-use super::{HandoverEnd, STALL_TIMEOUT, Transfers};
-use crate::leader::owner::{Effect, Owner, Stage};
-use crate::leader::router::Router;
-use crate::messages::{ChunkMessage, Departure};
-use crate::model::partition::Phase;
+use super::registration::Registration;
+use super::{HandoverEnd, Transfers};
+use crate::leader::owner::{Effect, Stage};
+use crate::leader::router::{GroupState, Router, UplinkStage};
+use crate::messages::{Departure, DurableRequest, ToClients, ToOwner};
+use crate::model::partition::StepResult;
 
 /// A handover in progress, on the outgoing owner.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// The members that may receive the values. The first is being tried.
+    /// The members that may lead next. The first is being tried.
     candidates: Vec<NodeId>,
-    requested_at: Nanos,
-    /// When the successor had all values.
-    copied_at: Option<Nanos>,
-    pub(super) sender: Option<Sender>,
+    progress: Progress,
+    /// When `progress` was reached.
+    since: Nanos,
 }
 
-/// The progress of the copy to a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Copying {
-    GoesOn,
-    Complete,
-    /// The owner never had values.
-    NoValues,
-    /// This member is stopping, and a busy script holds the values.
-    BusyScript,
+enum Progress {
+    /// The owner is still starting, or is releasing slots.
+    Waiting,
+    /// The first candidate is asked whether it is ready. It has got the question over this link, if it has one yet.
+    Asking { link: Option<u64> },
+    /// The first candidate is the successor, and the owner is frozen.
+    Draining,
 }
 
 impl Handover {
-    /// Restarts the copy, because the owner's slots have changed.
-    pub(super) fn restart(&mut self) {
-        self.sender = None;
+    fn enter(&mut self, progress: Progress, now: Nanos) {
+        self.progress = progress;
+        self.since = now;
+    }
+
+    /// Continues with the next candidate.
+    fn skip_candidate(&mut self, router: &Router, group: GroupId, reason: &str) {
+        let candidate = self.candidates.remove(0).0;
+        debug!(node = router.settings.node.0, group = group.0, candidate, reason, "skipping a successor");
+        self.enter(Progress::Asking { link: None }, router.time.now);
+    }
+
+    fn is_asking(&self, node: NodeId) -> bool {
+        matches!(self.progress, Progress::Asking { .. }) && self.candidates.first() == Some(&node)
+    }
+
+    /// Sends the question to the candidate, unless its present link has carried it.
+    fn ask(&mut self, router: &mut Router, group: GroupId, candidate: NodeId) {
+        let link = router.by_group[group].downlinks.get(&candidate).map(|link| link.id);
+        if self.progress != (Progress::Asking { link }) {
+            self.progress = Progress::Asking { link };
+            router.send_to_member(group, candidate, ToClients::HandOver(()));
+        }
+    }
+
+    /// Freezes the owner, unless it has never served and so has nothing to deliver.
+    fn begin_draining(&mut self, router: &mut Router, group: GroupId) {
+        self.enter(Progress::Draining, router.time.now);
+        let GroupState { owner: Some(owner), downlinks, .. } = &mut router.by_group[group] else { return };
+        if owner.stage == Stage::Serving {
+            owner.freeze(&router.time);
+        }
+        // Without a probe, a member acknowledges its last replies only at its next tick.
+        for link in downlinks.values_mut() {
+            link.probe();
+        }
+        router.needs_flush = true;
     }
 }
 
 impl Transfers {
-    /// What a member that is stopping still has to wait for. It is `Stranded` if all groups that it still leads have
-    /// found no successor, so that it must save their values to a file.
+    /// What a member that is stopping still has to wait for.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
         let has_owner = |group| has_owner_in_use(router, group);
         let has_failed =
             |group| matches!(self.successions[group].handed_over, Some(HandoverEnd { has_successor: false, .. }));
-        // After a handover, the successor must commit one log entry before it serves, and may need this member's vote
-        // for that. So this member stays until the successor has begun. It finds that out from its own retained values:
-        // it offers them to the successor, which rejects them once it has begun, and they are then dropped.
+        // The successor must commit its registration before it serves, and may need this member's vote for that. So
+        // this member stays until the successor's first boundary has arrived.
+        let awaits_successor =
+            |group| router.by_group[group].uplink.as_ref().is_none_or(|uplink| uplink.stage == UplinkStage::New);
         let is_needed = |group| match self.successions[group].handed_over {
-            Some(HandoverEnd { at, has_successor: true }) if router.time.now.since(at) < STALL_TIMEOUT => {
-                has_owner(group) || self.successions[group].retained.is_some()
+            Some(HandoverEnd { at, has_successor: true }) if router.time.now.since(at) < SUCCESSOR_TIMEOUT => {
+                awaits_successor(group)
             }
             Some(HandoverEnd { has_successor: false, .. }) => false,
             _ => self.successions[group].handover.is_some(),
@@ -85,14 +112,11 @@ impl Transfers {
     pub(crate) fn begin_stop(&mut self) {
         self.is_stopping = true;
         for succession in self.successions.iter_mut() {
-            if matches!(succession.handed_over, Some(HandoverEnd { has_successor: false, .. })) {
-                succession.handed_over = None;
-            }
+            succession.handed_over.take_if(|end| !end.has_successor);
         }
     }
 
-    /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done
-    /// immediately.
+    /// Starts the handover of term `epoch`. Without an owner in that term, it is done immediately.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
         if has_owner_in_use(router, group) && router.by_group[group].epoch == epoch {
             debug!(
@@ -103,9 +127,37 @@ impl Transfers {
                 "handing the cache over before the term ends"
             );
             self.successions[group].handover =
-                Some(Handover { candidates, requested_at: router.time.now, copied_at: None, sender: None });
+                Some(Handover { candidates, progress: Progress::Waiting, since: router.time.now });
         } else {
             router.effects.push(Effect::HandedOver(group, epoch, candidates.first().copied()));
+        }
+    }
+
+    /// At a candidate, handles the owner's question. It is ready once it has applied all that is committed, and so can
+    /// lead without delay.
+    pub(crate) fn on_asked(&mut self, router: &mut Router, group: GroupId) {
+        if self.is_stopping {
+            router.send_to_owner(group, ToOwner::Successor(false));
+        } else {
+            self.successions[group].catch_up_call = Some(router.request(group, DurableRequest::CatchUp));
+        }
+    }
+
+    /// At a candidate, handles the result of a call, which may not be its read.
+    pub(super) fn on_caught_up(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
+        if self.successions[group].catch_up_call.take_if(|own| *own == call).is_some() {
+            router.send_to_owner(group, ToOwner::Successor(*result == StepResult::Done && !self.is_stopping));
+        }
+    }
+
+    /// Handles a candidate's response. A member whose connection has broken counts as not ready.
+    pub(crate) fn on_candidate(&mut self, router: &mut Router, group: GroupId, node: NodeId, is_ready: bool) {
+        let handover = self.successions[group].handover.as_mut();
+        let Some(handover) = handover.filter(|handover| handover.is_asking(node)) else { return };
+        if is_ready {
+            handover.begin_draining(router, group);
+        } else {
+            handover.skip_candidate(router, group, "it is stopping, unreachable or behind");
         }
     }
 
@@ -113,42 +165,39 @@ impl Transfers {
     pub(super) fn advance_handover(&mut self, router: &mut Router, group: GroupId) {
         let Some(mut handover) = self.successions[group].handover.take() else { return };
         let now = router.time.now;
-        if handover.sender.as_ref().is_some_and(|sender| sender.state == State::Failed || sender.has_stalled(now)) {
-            handover.sender = None;
-            let candidate = handover.candidates.remove(0).0;
-            debug!(
-                node = router.settings.node.0,
-                group = group.0,
-                candidate,
-                "skipping a successor that rejected the values or timed out"
-            );
-            if let Some(values) = router.by_group[group].owner.as_mut().and_then(Owner::values) {
-                values.end_export();
+        let waited = now.since(handover.since);
+        match handover.progress {
+            Progress::Waiting if waited >= WAIT_TIMEOUT || !self.must_wait(router, group) => {
+                handover.enter(Progress::Asking { link: None }, now);
             }
+            Progress::Asking { .. } if waited >= SUCCESSOR_TIMEOUT && !handover.candidates.is_empty() => {
+                handover.skip_candidate(router, group, "it has not responded in time");
+            }
+            _ => {}
         }
 
         let successor = handover.candidates.first().copied();
-        let must_wait = handover.sender.is_none() && self.must_wait(router, group, now.since(handover.requested_at));
-        let reason_to_end = match successor {
-            _ if must_wait => None,
-            None => Some("no candidate is left"),
-            Some(node) => match self.copy_to_successor(router, group, node, &mut handover.sender) {
-                Copying::GoesOn => None,
-                Copying::Complete if router.is_drained(group) => Some("the successor has all values"),
-                Copying::Complete => {
-                    let copied_at = *handover.copied_at.get_or_insert(now);
-                    (now.since(copied_at) >= DRAIN_TIMEOUT)
-                        .then_some("the last publications were not delivered in time")
-                }
-                Copying::NoValues => Some("this owner never had values"),
-                Copying::BusyScript => Some("a busy script has the values"),
-            },
-        };
-        let Some(reason) = reason_to_end else {
-            self.successions[group].handover = Some(handover);
-            return;
-        };
+        if let (Progress::Asking { .. }, Some(candidate)) = (handover.progress, successor) {
+            if candidate == router.settings.node {
+                handover.begin_draining(router, group);
+            } else {
+                handover.ask(router, group, candidate);
+            }
+        }
 
+        let has_served = router.by_group[group].owner.as_ref().is_some_and(|owner| owner.stage != Stage::Starting);
+        let reason = match handover.progress {
+            _ if successor.is_none() => "no candidate is left",
+            Progress::Draining if !has_served => "this owner has never served",
+            Progress::Draining if router.is_drained(group) => "the members have the last publications",
+            Progress::Draining if now.since(handover.since) >= DRAIN_TIMEOUT => {
+                "the last publications were not delivered in time"
+            }
+            _ => {
+                self.successions[group].handover = Some(handover);
+                return;
+            }
+        };
         debug!(
             node = router.settings.node.0,
             group = group.0,
@@ -160,88 +209,25 @@ impl Transfers {
         router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
-    /// Whether the handover must not begin yet, because values are in transit to or from this owner: in a slot
-    /// migration, or from the previous owner. After `TIMEOUT` it begins anyway.
-    fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
-        let Some(owner) = &router.by_group[group].owner else { return false };
-        let transfer = &owner.transfer;
-        let succession = &self.successions[group];
-        let is_importing = transfer.layout.phase() == Phase::Importing
-            && (transfer.has_received
-                || succession.imported_at.is_some_and(|at| router.time.now.since(at) < STALL_TIMEOUT));
+    /// Whether the handover should not begin yet. An owner that is starting cannot send its boundaries. And released
+    /// slots are unavailable until their keys have arrived, whose copy the next owner would have to restart.
+    fn must_wait(&self, router: &Router, group: GroupId) -> bool {
+        let is_starting = router.by_group[group].owner.as_ref().is_some_and(|owner| owner.stage == Stage::Starting);
+        let has_failed = matches!(self.successions[group].registration, Registration::Failed { .. });
         let is_releasing = self.mover.as_ref().is_some_and(|mover| mover.is_releasing(group, &router.layout));
-        // A new owner may still get the values of the previous one. `retry_at` is set if the log has rejected a step of
-        // its start, and the handover does not wait for that.
-        let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
-        waited < TIMEOUT && (is_importing || is_releasing || is_starting || transfer.owes_values)
-    }
-
-    /// Starts the stream to `node`, or sends its next chunk. Freezes the owner once the stream has caught up.
-    fn copy_to_successor(
-        &mut self,
-        router: &mut Router,
-        group: GroupId,
-        node: NodeId,
-        sender: &mut Option<Sender>,
-    ) -> Copying {
-        if node == router.settings.node {
-            return self.freeze_in_place(router, group);
-        }
-        let has_caught_up = |sender: &Sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up;
-        if sender.as_ref().is_some_and(has_caught_up) {
-            router.with_owner(group, |owner, time| owner.freeze(time));
-        }
-        let Some(owner) = &router.by_group[group].owner else { return Copying::NoValues };
-        let is_frozen = owner.transfer.stage == Stage::Frozen;
-        if is_frozen {
-            router.record_unanswered(group);
-        }
-
-        let to = Address { node, group, epoch: router.by_group[group].epoch };
-        let stream = new_stream(router);
-        let Some(owner) = &mut router.by_group[group].owner else { return Copying::NoValues };
-        let owner_number = match owner.transfer.owner_number {
-            Some(owner_number) if owner.transfer.stage != Stage::Starting => owner_number,
-            _ => return Copying::NoValues,
-        };
-        // `Some` allows the last chunk, and has the calls whose replies may be lost. A transaction that has locked keys
-        // may still change them, so the last chunk waits for it.
-        let ending = (is_frozen && !owner.has_key_locks()).then(|| owner.transfer.unanswered.clone());
-        // Running scripts have borrowed the values. The copy continues when they end.
-        let Some(values) = owner.values() else {
-            return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
-        };
-
-        let sender = sender.get_or_insert_with(|| {
-            Sender::new(router.time.now, to, ChunkMessage::of_all(stream, values, owner_number))
-        });
-        sender.fill(&router.time, values, ending.as_ref());
-        self.transmit(router, sender);
-        if sender.state == State::Complete { Copying::Complete } else { Copying::GoesOn }
-    }
-
-    /// Freezes an owner whose member is its own successor. The end of the term would lose the values that scripts have
-    /// borrowed, and the keys that transactions have locked, so it waits for both.
-    fn freeze_in_place(&self, router: &mut Router, group: GroupId) -> Copying {
-        if router.by_group[group].owner.as_ref().is_none_or(|owner| owner.transfer.stage == Stage::Starting) {
-            return Copying::NoValues;
-        }
-        router.with_owner(group, |owner, time| owner.freeze(time));
-        let Some(owner) = &mut router.by_group[group].owner else { return Copying::NoValues };
-        if owner.values().is_none() {
-            return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
-        }
-        if owner.has_key_locks() { Copying::GoesOn } else { Copying::Complete }
+        (is_starting && !has_failed) || is_releasing
     }
 }
 
-/// Whether this member owns the group, and the group has slots or takes part in a move. The other members have no links to
-/// any other owner.
+/// Whether this member leads the group, and the group has slots or takes part in a move. The other members have no links
+/// to any other owner.
 fn has_owner_in_use(router: &Router, group: GroupId) -> bool {
     router.is_active(group) && router.by_group[group].owner.is_some() && router.by_group[group].unused_since.is_none()
 }
 
-/// How long a handover waits for a move or an inheritance.
-const TIMEOUT: Nanos = Nanos::from_secs(20);
+/// How long a handover waits for a move or a registration.
+const WAIT_TIMEOUT: Nanos = Nanos::from_secs(20);
+/// How long a candidate may take to respond, and a successor to begin.
+const SUCCESSOR_TIMEOUT: Nanos = Nanos::from_secs(3);
 /// The longest wait for the last publications. The owner serves no commands meanwhile.
 const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(1);

@@ -3,9 +3,6 @@
 //! Every data command, from a client, a script or the log, passes [`Keyspace::execute`]. It performs the checks that
 //! all commands share, and then calls the handler from the command table. It rejects new data above the memory limit,
 //! and keys of another group.
-//!
-//! Clients cannot write a key that [`Bindings`](crate::Bindings) maps to the key-value store. Before a command reads
-//! one, the caller must load its value into this keyspace.
 
 use super::slot_stats::parse_slot;
 use super::{Command, Flags};
@@ -13,6 +10,7 @@ use crate::model::error::Error;
 use crate::model::families::{Context, Outcome};
 use crate::model::keyspace::{Access, Event, Keyspace};
 use crate::model::number::parse_int;
+use crate::model::partition::SlotSet;
 use crate::model::resp::Writer;
 use crate::model::slot::slot;
 
@@ -28,8 +26,8 @@ pub struct Call<'a> {
     /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_wall_offset`] turns it into the
     /// wall-clock time.
     pub now_ms: u64,
-    /// Whether the command is inside a transaction. It then never blocks, and the caller has called
-    /// [`Keyspace::perform_evictions`] beforehand.
+    /// Whether the command is inside a transaction. It then never blocks, and the caller has checked the memory limit
+    /// beforehand.
     pub in_multi: bool,
 }
 
@@ -49,15 +47,11 @@ impl Keyspace {
             return Outcome::Done;
         };
 
-        if let Err(error) = self.check_bound_keys(&call) {
-            out.error(error);
-            return Outcome::Done;
-        }
         if !self.has_all_slots() && self.reaches_other_group(call) {
             out.error(Error::OTHER_GROUP);
             return Outcome::Done;
         }
-        if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.perform_evictions() {
+        if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && self.is_full() {
             out.error(Error::OOM);
             return Outcome::Done;
         }
@@ -66,7 +60,7 @@ impl Keyspace {
             self.begin_notifications(event_of(call.command));
         }
         // Keys that came from disk or from another keyspace have no access time, so `OBJECT IDLETIME` counts from the
-        // first command after that. This has nothing to do with loading bound keys.
+        // first command after that.
         self.loaded_at_ms.get_or_insert(call.now_ms);
         let start = out.buffer.len();
         let mut cx = Context {
@@ -85,24 +79,6 @@ impl Keyspace {
         let Context { rng, outcome, .. } = cx;
         self.rng = rng;
         outcome
-    }
-
-    /// Whether the command reached the right group.
-    ///
-    /// `digest` is a hash of the slots that the sender expects here, and 0 represents all slots. A command such as
-    /// `DBSIZE` goes to every group. Each must have the expected slots, or keys would be missed or counted twice.
-    #[inline]
-    pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
-        match (&self.share.slots, args) {
-            // `None` means that this keyspace serves all slots.
-            (None, _) => digest == 0,
-            (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
-            (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
-                // Any group can reject an invalid slot.
-                parse_slot(slot).is_none_or(|slot| slots.contains(slot))
-            }
-            (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
-        }
     }
 
     /// Runs `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
@@ -128,24 +104,21 @@ impl Keyspace {
             || command.option_with_key_pattern(args).is_some()
             || (self.in_script && command.name == "swapdb")
     }
+}
 
-    /// Rejects a command that would write a bound key, or read one that is not loaded.
-    #[inline]
-    pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
-        if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
-    }
-
-    #[cold]
-    fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
-        let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
-        match command.name {
-            // A deletion only drops the cached value. The next read loads it again.
-            "del" | "unlink" | "invalidate" => Ok(()),
-            _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(Error::BOUND_KEY)),
-            _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
-            // The key is not loaded. Either the caller had no memory to load it into, or could not foresee the read, as
-            // when a script uses a key that it has not declared.
-            _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
+impl SlotSet {
+    /// Whether the command reached the right group, if that has only these slots.
+    ///
+    /// `digest` is a hash of the slots that the sender expects here. A command such as `DBSIZE` goes to every group. Each
+    /// must have the expected slots, or keys would be missed or counted twice.
+    pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
+        match args {
+            _ if command.spans_slots() => digest == self.digest(),
+            [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
+                // Any group can reject an invalid slot.
+                parse_slot(slot).is_none_or(|slot| self.contains(slot))
+            }
+            _ => command.keys(args).all(|key| self.contains_key(key)),
         }
     }
 }
@@ -185,7 +158,3 @@ fn event_of(command: &Command) -> Option<Event> {
     };
     Some((class, name))
 }
-
-const NOT_LOADED: Error = Error::new(
-    "UNSUPPORTED this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
-);

@@ -5,11 +5,10 @@
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};
-use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::DURABLE_STRING_BYTES_MAX;
 use crate::model::rdb::{Decoder, Encoder, Limits, Target};
-use crate::model::resp::{BULK_BYTES_MAX, Writer};
+use crate::model::resp::Writer;
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
@@ -50,7 +49,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let payload_bytes = payload.len();
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
 
-    let string_bytes = if cx.db.class() == Class::Durable { DURABLE_STRING_BYTES_MAX } else { BULK_BYTES_MAX };
+    let string_bytes = DURABLE_STRING_BYTES_MAX;
     // Only decoding tells what a compressed payload expands to. So the decoder stops at the size that the remaining
     // work pays for.
     let affordable = usize::try_from(cx.db.work_reserve() / WORK_PER_BYTE).unwrap_or(usize::MAX);

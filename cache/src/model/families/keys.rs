@@ -1,11 +1,6 @@
 //! Commands on keys of any type, and on whole databases.
 //!
-//! Each function gets the arguments after the command's name. The classes are separate keyspaces, so a command that
-//! names a second database must stay within one.
-//!
-//! Clients may only read or delete a read-through key (`cache.bind`). Before a function here runs, `command/execute.rs`
-//! rejects a write that names a key which is bound in the selected database. That covers `RENAME`. Only `MOVE` and
-//! `COPY` can write to another database, so they call `check_unbound` for it.
+//! Each function gets the arguments after the command's name.
 //!
 //! The table also holds keys that have expired, and keys of other groups while slots move. A command that lists keys
 //! must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and an access, which protects the
@@ -14,7 +9,7 @@
 use super::args::{exactly, int_within, keyword, leading};
 use super::common::{Scan, apply_and_count};
 use super::{Args, Context};
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::error::{Error, Result};
 use crate::model::glob::glob_match;
 use crate::model::keyspace::Entry;
@@ -63,8 +58,7 @@ pub(crate) fn renamenx(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn move_key(cx: &mut Context, args: Args) -> Result {
     let [key, db] = exactly(args)?;
-    let db = database(cx, int32(db)?)?;
-    cx.db.check_unbound(db, key)?;
+    let db = database(int32(db)?)?;
     if db == cx.db.number { Err(SAME_OBJECT) } else { rename_if_free(cx, key, db, key) }
 }
 
@@ -75,7 +69,7 @@ pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
     let mut replace = false;
     while let Some(option) = options.keyword() {
         match &*option {
-            b"db" => db = database(cx, int32(options.value()?)?)?,
+            b"db" => db = database(int32(options.value()?)?)?,
             b"replace" => replace = true,
             _ => return Err(Error::SYNTAX),
         }
@@ -83,7 +77,6 @@ pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
     if (db, to) == (cx.db.number, from) {
         return Err(SAME_OBJECT);
     }
-    cx.db.check_unbound(db, to)?;
     let allowed = cx.db.entry(from).is_some() && (replace || cx.db.other(db).entry(to).is_none());
     if allowed {
         cx.db.copy(from, db, to);
@@ -127,7 +120,6 @@ pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
-/// Empties this keyspace, which has the keys of one class. To empty both classes, the server runs the command in each.
 pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     check_flush_mode(args)?;
     for db in 0..DATABASES {
@@ -136,14 +128,12 @@ pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
-/// `SWAPDB` needs no `check_unbound`. A value that it moves to a bound key does not count as loaded, so a read loads
-/// the key-value store's value in its place.
 pub(crate) fn swapdb(cx: &mut Context, args: Args) -> Result {
     let [first, second] = exactly(args)?;
     let first = int32(first).map_err(|_| Error::new("ERR invalid first DB index"))?;
     let second = int32(second).map_err(|_| Error::new("ERR invalid second DB index"))?;
-    let first = database(cx, first)?;
-    let second = database(cx, second)?;
+    let first = database(first)?;
+    let second = database(second)?;
     if first != second {
         cx.db.other(first).swap_with(second);
     }
@@ -173,12 +163,9 @@ fn int32(arg: &[u8]) -> Result<i64> {
     int_within(arg, i32::MIN.into()..=i32::MAX.into())
 }
 
-/// Checks that a database exists and has the class of the selected one.
-fn database(cx: &mut Context, number: i64) -> Result<u8> {
-    let db = u8::try_from(number).ok().filter(|&db| db < DATABASES).ok_or(Error::NO_SUCH_DB)?;
-    if cx.db.other(db).class() == cx.db.class() { Ok(db) } else { Err(OTHER_CLASS) }
+/// Checks that a database exists.
+fn database(number: i64) -> Result<u8> {
+    u8::try_from(number).ok().filter(|&db| db < DATABASES).ok_or(Error::NO_SUCH_DB)
 }
 
 const SAME_OBJECT: Error = Error::new("ERR source and destination objects are the same");
-const OTHER_CLASS: Error =
-    Error::new("UNSUPPORTED this command uses memory databases (--cache-memory-databases) and durable databases");

@@ -159,9 +159,7 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
         return Some(element);
     }
     let (prefix, rest) = split_once(pattern, b"*")?;
-    // The request does not name this key. If it is a read-through key (`cache.bind`) and is not loaded, it counts as
-    // missing.
-    let entry = |suffix| db.peek_undeclared(&[prefix, element, suffix].concat());
+    let entry = |suffix| db.peek(&[prefix, element, suffix].concat());
     let value = match split_once(rest, b"->") {
         Some((suffix, field @ [_, ..])) => {
             let field = entry(suffix)?.downcast::<Hash>().ok()?.field(field)?;

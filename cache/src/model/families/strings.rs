@@ -7,7 +7,6 @@ use super::args::{Options, absolute, exactly, index_range, int, keyword, leading
 use super::common::write_bounded;
 use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
-use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, Keyspace};
 use crate::model::number::parse_int;
@@ -227,16 +226,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    if offset + bytes.len() > DURABLE_STRING_BYTES_MAX && cx.db.class() == Class::Durable {
+    if offset + bytes.len() > DURABLE_STRING_BYTES_MAX {
         return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 64 MiB"));
-    }
-    // Without this check, a `SETRANGE` of 30 bytes with a large offset could take 512 MiB, whatever `maxmemory` is. A
-    // limit of 0 means none.
-    let end = (offset + bytes.len()) as u64;
-    let limit = cx.db.bytes_max();
-    let exceeds_limit = limit != 0 && end > limit.max(ALWAYS_ALLOWED_BYTES);
-    if exceeds_limit && cx.db.class() == Class::Memory {
-        return Err(Error::OOM);
     }
     cx.db.write_at(key, offset, bytes);
     Ok(())
@@ -389,5 +380,3 @@ impl<'a> Expiry<'a> {
 
 const NOT_STRING: Error = Error::new("ERR Key should be of string type if conditions are specified");
 const NO_CONDITION: Error = Error::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
-/// A string may grow to this size even under a lower `maxmemory`.
-const ALWAYS_ALLOWED_BYTES: u64 = 1 << 20;

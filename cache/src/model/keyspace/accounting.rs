@@ -1,4 +1,4 @@
-//! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
+//! Everything that must follow a change to an entry: bytes, deadlines, versions and rows.
 //!
 //! The keyspace and its views call [`Accounting::added`], [`Accounting::changed`] or [`Accounting::removed`] for every
 //! write, so no command has to know about any of these.
@@ -8,20 +8,17 @@
 
 use super::PerDatabase;
 use super::changes::ChangedKeys;
-use super::defragmentation::Holes;
 use super::entry::Entry;
-use super::eviction::{Eviction, Policy};
+use super::eviction::Policy;
 use super::export_stream::ExportStream;
 use super::fills::FillTable;
 use super::fragments::long_len;
 use super::garbage::Garbage;
 use super::journal::{Journal, KeyChange};
-use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
-use super::loading::Loading;
 use super::marks::{Mark, MarkTable};
 use super::ready::ReadyKeys;
 use super::undo::Undo;
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::deadlines::Deadlines;
 use crate::model::fill::FillGrant;
 use crate::model::table::Item;
@@ -36,8 +33,6 @@ pub(super) struct Accounting {
     pub(super) name_bytes: PerDatabase<u64>,
     /// The total length of the long strings (`fragments.rs`).
     pub(super) long_string_bytes: PerDatabase<u64>,
-    /// The memory that strings have left unused, which triggers defragmentation.
-    pub(super) holes: Holes,
     /// Counts changes. It supplies versions and collection IDs.
     pub(super) counter: u64,
     pub(super) deadlines: Deadlines,
@@ -49,26 +44,21 @@ pub(super) struct Accounting {
     tombstones: Vec<u64>,
     /// No bucket's tombstone counts as lower than this.
     pub(super) tombstone_min: u64,
-    pub(super) eviction: Eviction,
-    /// The changed keys, for the members and tracking clients that cache them. `None` while they are not needed.
+    /// The changed keys, for the tracking clients that cache them. `None` while they are not needed.
     pub(super) changes: Option<ChangedKeys>,
     pub(super) fills: FillTable,
     pub(super) marks: MarkTable,
-    /// The bound keys that are loaded.
-    pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<ReadyKeys>,
-    /// The rows to save. `None` in the memory class.
+    /// The rows to save. `None` during a speculation, and in a keyspace that is not a replica.
     pub(super) journal: Option<Journal>,
-    /// Deleted durable values, whose memory and rows are freed later.
+    /// Deleted values, whose memory and rows are freed later.
     pub(super) garbage: Garbage,
-    /// Deleted values of the memory class. `None` in a keyspace that frees them immediately.
-    pub(super) lazy_free: Option<LazyFree>,
     /// The version at which each database was last emptied. Loading ignores a saved key whose version is not higher.
     pub(super) cleared_at: PerDatabase<u64>,
-    /// The eviction policy of the durable class, which is set through the log. `eviction` is for the memory class.
-    pub(super) logged_policy: Policy,
-    /// The hash at which the leader's next sample of keys to evict begins, in the durable class. It is not replicated.
+    /// The eviction policy, which is set through the log.
+    pub(super) policy: Policy,
+    /// The hash at which the leader's next sample of keys to evict begins. It is not replicated.
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) export_stream: Option<Box<ExportStream>>,
@@ -82,8 +72,6 @@ pub(super) struct Footprint {
     bytes: u64,
     name_len: u64,
     long_len: u64,
-    /// The length of the string's allocation, or 0 if there is none that defragmentation would move.
-    block_len: usize,
     deadline: Option<u64>,
     field_deadlines: [Option<u64>; 2],
 }
@@ -94,7 +82,6 @@ impl Footprint {
             bytes: entry.bytes(),
             name_len: entry.name().len() as u64,
             long_len: long_len(entry),
-            block_len: entry.block().map_or(0, <[u8]>::len),
             deadline: entry.deadline(),
             field_deadlines: entry.field_deadlines(),
         }
@@ -153,7 +140,6 @@ impl Accounting {
         entry.meta.set_version(self.next_number());
         self.record_change(db, entry.name());
         self.account(db, entry.hash(), before, Footprint::of(entry));
-        self.eviction.update(db, entry, before.bytes);
         if let Some(export_stream) = &mut self.export_stream {
             export_stream.key_changed(db, entry);
         }
@@ -171,7 +157,6 @@ impl Accounting {
         if self.undo.is_some() {
             return;
         }
-        self.eviction.queues.forget(entry, before.bytes);
         self.record_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version());
         self.vacated(db, entry);
@@ -214,7 +199,6 @@ impl Accounting {
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
         self.name_bytes[db] = self.name_bytes[db] - before.name_len + after.name_len;
         self.long_string_bytes[db] = self.long_string_bytes[db] - before.long_len + after.long_len;
-        self.holes.update(before.block_len, after.block_len);
         if before.deadline != after.deadline {
             self.volatile[db] += u64::from(after.deadline.is_some());
             self.volatile[db] -= u64::from(before.deadline.is_some());
@@ -227,7 +211,7 @@ impl Accounting {
         }
     }
 
-    /// Reports a write to the members and tracking clients that cache the key, and to clients that are loading it.
+    /// Reports a write to the tracking clients that cache the key, and to clients that are loading it.
     #[inline]
     pub(super) fn record_change(&mut self, db: u8, key: &[u8]) {
         self.written(db, key);
@@ -247,22 +231,12 @@ impl Accounting {
         }
     }
 
-    /// Revokes the fill token of a key, and clears the loaded state of a bound one. Every write calls it, even one that
-    /// finds the key missing.
+    /// Revokes the fill token of a key. Every write calls it, even one that finds the key missing.
     #[inline]
     pub(super) fn written(&mut self, db: u8, key: &[u8]) {
-        // This is on the path of every write, and `&` needs one branch where `&&` needs two.
-        if !(self.fills.grants.is_empty() & self.loading.loaded.is_empty()) {
-            self.end_loading(db, key);
+        if !self.fills.grants.is_empty() {
+            self.set_fill(db, key, None);
         }
-    }
-
-    #[cold]
-    fn end_loading(&mut self, db: u8, key: &[u8]) {
-        if self.loading.bindings.binds(db, key) {
-            self.loading.unload(key);
-        }
-        self.set_fill(db, key, None);
     }
 
     /// Gives a key a fill token, or takes it away and wakes the clients that wait for it.
@@ -311,20 +285,14 @@ impl Accounting {
         }
     }
 
-    /// Takes the value of an entry that was deleted. A durable collection goes to the garbage, which deletes the rows
-    /// of its elements later, and any other large one is freed incrementally. The entry is then left with an empty
-    /// string.
+    /// Takes the value of an entry that was deleted. A collection goes to the garbage, which deletes the rows of its
+    /// elements later. The entry is then left with an empty string.
     pub(super) fn discarded(&mut self, entry: &mut Entry) {
         let len = entry.collection().map_or(0, |collection| collection.len());
         if self.journal.is_some() && len > 0 {
             let id = entry.id();
             self.garbage.bytes += entry.expanded_bytes();
             self.garbage.collections.extend(entry.take_collection().map(|value| (id, value)));
-        } else if len > EAGER_LEN_MAX
-            && let Some(lazy) = &mut self.lazy_free
-            && let Some(value) = entry.take_collection()
-        {
-            lazy.add_value(value);
         }
     }
 }

@@ -7,12 +7,11 @@
 use std::mem;
 use std::sync::Arc;
 
-use super::defragmentation::BLOCK_BYTES_MAX;
 use super::entry_meta::EntryMeta;
 use super::label::Label;
+use super::usage::Usage;
 use crate::model::deadlines::Expiring;
 use crate::model::error::{Error, Result};
-use crate::model::s3fifo::{Usage, Weighted};
 use crate::model::table::Item;
 use crate::model::value::{Collection, Value, Variant};
 
@@ -22,7 +21,7 @@ pub(crate) struct Entry {
     /// The version and the access time.
     pub(super) meta: EntryMeta,
     hash: u32,
-    /// The entry's state in the eviction queues.
+    /// The recent accesses, for eviction.
     pub(super) usage: Usage,
     /// The length of the key in a packed body. With [`EntryMeta::has_deadline`] it tells where the string lies.
     key_len: u8,
@@ -141,36 +140,13 @@ impl Entry {
         self.usage.hits()
     }
 
-    /// The allocation that holds a string, for defragmentation. `None` if it is empty or too large to be worth moving.
+    /// The allocation that holds a string, if it has one.
     #[inline]
     pub(super) fn block(&self) -> Option<&[u8]> {
-        let block: &[u8] = match (&self.body, self.value()) {
-            (Body::Packed(bytes), _) => bytes,
-            (_, Some(Value::String(string))) => string,
-            _ => return None,
-        };
-        (1..=BLOCK_BYTES_MAX).contains(&block.len()).then_some(block)
-    }
-
-    /// Whether a reply still refers to the string.
-    pub(super) fn is_shared(&self) -> bool {
-        matches!(self.value(), Some(Value::String(string)) if Arc::strong_count(string) > 1)
-    }
-
-    /// Puts a copy in place of the [block](Self::block), and returns the original.
-    pub(super) fn replace_block(&mut self, copy: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
-        match &mut self.body {
-            Body::Packed(bytes) => {
-                let copy = copy(bytes);
-                mem::replace(bytes, copy.into()).into()
-            }
-            Body::Boxed(boxed) => match &mut boxed.value {
-                Value::String(string) => {
-                    let copy = copy(string);
-                    mem::replace(Arc::make_mut(string), copy)
-                }
-                _ => Vec::new(),
-            },
+        match (&self.body, self.value()) {
+            (Body::Packed(bytes), _) => Some(bytes),
+            (_, Some(Value::String(string))) => Some(string),
+            _ => None,
         }
     }
 
@@ -275,20 +251,6 @@ impl Item for Entry {
             Body::Packed(bytes) => bytes.split_at(self.key_len.into()).0,
             Body::Boxed(boxed) => boxed.label.key(),
         }
-    }
-}
-
-impl Weighted for Entry {
-    fn weight(&self) -> u64 {
-        self.bytes()
-    }
-
-    fn usage(&self) -> Usage {
-        self.usage
-    }
-
-    fn usage_mut(&mut self) -> &mut Usage {
-        &mut self.usage
     }
 }
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::large_keys::LargeKey;
 use super::share::Position;
 use super::{Entry, PerDatabase};
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::partition::SlotSet;
 use crate::model::table::Item;
 use crate::model::value::Row;

@@ -1,27 +1,23 @@
-//! The fill tokens of a keyspace, in either class. `model/fill.rs` explains what a token is.
+//! The fill tokens of a keyspace. `model/fill.rs` explains what a token is.
 //!
-//! Tokens are kept like the keys of their class, but no command lists or copies them. An owner has them only in memory.
-//! In a replica they change only with a log entry, and are in its rows and its digest.
+//! No command lists or copies tokens. They change only with a log entry, and are in the replica's rows and its digest.
 //!
 //! 1. Every change passes `Accounting::set_fill`, which saves it, or undoes it after a speculation.
 //! 2. A key with a token has no entry, not even an expired one. The removal of that would revoke the token.
-//! 3. A token is revoked as soon as a write to its key could bypass this keyspace: when its slot or its database
-//!    leaves, and when the log has lost entries.
+//! 3. A token is revoked as soon as a write to its key could bypass this keyspace: when its slot leaves,
+//!    and when the log has lost entries.
 //! 4. A token is 64 random bits. A counter would repeat in another group, and after a restore.
 
 use super::Keyspace;
 use super::side_table::SideTable;
-use crate::model::classes::TABLES;
+use crate::model::databases::TABLES;
 use crate::model::fill::{FillGrant, FillLease, FillToken, Fills};
-use crate::model::hash::Hasher;
 
 /// The tokens of all databases.
 #[derive(Debug)]
 pub(super) struct FillTable {
     pub(super) grants: SideTable<FillGrant>,
     bytes_max: usize,
-    /// Separates the tokens of owners that draw the same random numbers. It is 0 in a replica.
-    salt: u64,
 }
 
 /// What the running command may do with tokens.
@@ -36,20 +32,16 @@ pub(crate) enum FillMode {
 }
 
 impl FillTable {
-    pub(super) fn new(salt: u64, bytes_max: usize) -> Self {
-        Self { grants: SideTable::default(), bytes_max, salt }
-    }
-
     /// Returns what a miss would get. A new token is made from `random`.
     pub(super) fn offer(&self, db: u8, key: &[u8], random: u64, now_ms: u64) -> FillLease {
-        let token = FillToken(Hasher(self.salt).long(&random.to_le_bytes()));
+        let token = FillToken(random);
         self.grants.database(db).offer(key, token, now_ms, self.bytes_max.saturating_sub(self.grants.bytes()))
     }
 }
 
 impl Default for FillTable {
     fn default() -> Self {
-        Self::new(0, Fills::BYTES_DEFAULT)
+        Self { grants: SideTable::default(), bytes_max: Fills::BYTES_DEFAULT }
     }
 }
 

@@ -9,21 +9,19 @@
 //! mark           ├─────────────────────────────────────────────────┼────┤
 //! values             SET├──1 s──┤   SET├──1 s──┤            SET├──1 s───┤   SET├── the client's TTL ──▶
 //! ```
-//! The limit is an ordinary deadline of the key, so near caches and tracking clients need nothing more.
+//! The limit is an ordinary deadline of the key, so tracking clients need nothing more.
 //!
 //! 1. Every change to a mark passes `Accounting::set_mark`, which saves and exports it, or logs how to undo it.
 //! 2. Every write that leaves a value passes `View::limit_lifetime`.
 //! 3. Only a whole new value can outlive a suspect one. Otherwise a sliding expiry would keep a stale value forever. So
 //!    a mark stays beyond its window until the suspect value has expired.
 //! 4. Only time and the memory limit remove a mark. A reader can still be loading after a `DEL` or a flush.
-//! 5. A replica also keeps the marks that logged transactions set in the memory class. An owner that has lost its
-//!    predecessor's keys gets them from there.
 
 use bytes::Bytes;
 
+use super::Keyspace;
 use super::side_table::SideTable;
-use super::{Access, Keyspace};
-use crate::model::classes::{Class, DATABASES};
+use crate::model::databases::DATABASES;
 use crate::model::hash::Hasher;
 use crate::model::timed_map::Timed;
 
@@ -56,20 +54,12 @@ pub struct MarkLimits {
     pub bytes_max: usize,
 }
 
-/// A key of the memory class that a logged transaction has invalidated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MarkedKey {
-    db: u8,
-    key: Bytes,
-    window_end_ms: u64,
-}
-
 /// Whether a writer's values can be older than the last invalidation of their keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Freshness {
     #[default]
     Unknown,
-    /// The writer is ordered with the invalidations: a SQL source, the holder of a fill token, or a read-through.
+    /// The writer is ordered with the invalidations: a SQL source, or the holder of a fill token.
     Current,
 }
 
@@ -145,29 +135,6 @@ impl Default for MarkLimits {
 }
 
 impl Keyspace {
-    /// Lists the marks that this replica keeps for the memory class. O(marks).
-    pub fn marked_memory_keys(&self) -> Vec<MarkedKey> {
-        let mut keys = Vec::new();
-        for db in self.classes.databases(Class::Memory) {
-            let marks = self.accounting.marks.by_key.database(db).iter();
-            keys.extend(marks.map(|(key, mark)| MarkedKey { db, key: key.clone(), window_end_ms: mark.window_end_ms }));
-        }
-        keys
-    }
-
-    /// Gives an owner a mark of its replica, unless it has that already.
-    pub(crate) fn adopt_mark(&mut self, MarkedKey { db, key, window_end_ms }: MarkedKey, now_ms: u64) {
-        let own = self.mark(db, &key).unwrap_or_default();
-        if window_end_ms <= own.window_end_ms.max(now_ms) {
-            return;
-        }
-        self.merge_mark(db, &key, Mark { window_end_ms, ..own });
-        // After a crash in a slot migration, an owner can serve a slot before its replica has the marks.
-        if own.window_end_ms <= now_ms && !self.is_foreign(db, &key) {
-            self.view(db, now_ms, Access::Write).limit_lifetime(&key, WriteScope::PartOfValue);
-        }
-    }
-
     pub(crate) const fn mark_limits(&self) -> MarkLimits {
         self.accounting.marks.limits
     }

@@ -1,8 +1,7 @@
-//! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
+//! The databases of one group, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each replica has a [`Keyspace`]
-//! for the durable class, and an owner has another for the memory class. A durable keyspace has a journal, which
-//! records the rows to save: the form of keys and elements on disk.
+//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each replica has a [`Keyspace`].
+//! Its journal records the rows to save: the form of keys and elements on disk.
 //!
 //! A keyspace serves the hash slots of one group. While slots move it also holds orphans, the keys of slots that it
 //! does not serve. The other files of this directory add methods for one subject each.
@@ -11,11 +10,10 @@
 //! 2. No collection is empty.
 //! 3. A key or a field past its deadline is invisible, whether or not it has been removed yet. As in Redis, such a
 //!    field still counts in the length of its hash, and keeps the key in existence.
-//! 4. In the durable class a read changes nothing that a later write can observe.
+//! 4. A read changes nothing that a later write can observe.
 
 mod accounting;
 mod changes;
-mod defragmentation;
 mod entry;
 mod entry_meta;
 mod eviction;
@@ -26,8 +24,6 @@ mod garbage;
 mod journal;
 mod label;
 mod large_keys;
-mod lazy_free;
-mod loading;
 mod marks;
 mod notifications;
 mod ready;
@@ -40,6 +36,7 @@ mod speculation;
 mod time;
 mod transfer;
 mod undo;
+mod usage;
 mod victims;
 mod view;
 
@@ -53,19 +50,16 @@ use bytes::Bytes;
 
 use accounting::{Accounting, BUCKETS};
 pub use changes::ChangedKeys;
-use defragmentation::Pass;
 pub(crate) use entry::Entry;
 use entry::Key;
-use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
-use export_stream::ExportStream;
 pub(crate) use fills::FillMode;
 pub(crate) use fragments::FRAGMENT_BYTES_MIN;
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
 pub(crate) use marks::Freshness;
 use marks::Mark;
-pub use marks::{MarkLimits, MarkedKey};
+pub use marks::MarkLimits;
 pub use notifications::EventClasses;
 use notifications::Notifications;
 pub(crate) use notifications::{Event, Notification};
@@ -77,7 +71,7 @@ pub(crate) use speculation::Speculation;
 pub(crate) use transfer::ExportPhase;
 pub(crate) use view::{LiveHash, View};
 
-use crate::model::classes::{Classes, DATABASES, TABLES};
+use crate::model::databases::{DATABASES, TABLES};
 use crate::model::deadlines::IndexEntry;
 use crate::model::hash::{Hasher, Rng};
 use crate::model::table::{Item, Place, Table};
@@ -99,8 +93,6 @@ pub struct Keyspace {
     accounting: Accounting,
     /// The slots that this keyspace serves.
     pub(crate) share: Share,
-    /// The class of each database. Only those of this keyspace's own class have keys.
-    pub(crate) classes: Classes,
     hasher: Hasher,
     notifications: Notifications,
     /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
@@ -120,10 +112,6 @@ pub struct Keyspace {
     pub(crate) rng: Rng,
     /// Whether a script has called the running command.
     pub(crate) in_script: bool,
-    /// The size beyond which the keys must not grow while the member is under memory pressure.
-    ceiling_bytes: Option<u64>,
-    /// The lowest ceiling under memory pressure, if the policy evicts.
-    floor_bytes: u64,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
     /// The maximum work that a durable write may take, in the unit of [`Budget`](crate::Budget). Work is an estimate of
@@ -132,8 +120,6 @@ pub struct Keyspace {
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
     /// [`View::spend`]. `u64::MAX` means no limit.
     pub(crate) work_reserve: Cell<u64>,
-    /// The defragmentation pass in progress.
-    pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
     /// The latest deadline of a key or a field that was hidden because it had expired. A durable read checks it to find
@@ -207,7 +193,6 @@ impl Keyspace {
             databases: PerDatabase(std::array::from_fn(|_| Table::new())),
             accounting: Accounting::default(),
             share: Share::default(),
-            classes: Classes::default(),
             hasher: Hasher(seed),
             notifications: Notifications::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
@@ -221,67 +206,14 @@ impl Keyspace {
             bytes_max: 0,
             work_max: u64::MAX,
             work_reserve: Cell::new(u64::MAX),
-            pass: None,
             counters: Stats::default(),
-            ceiling_bytes: None,
-            floor_bytes: FLOOR_BYTES_MIN,
             hidden_deadline: Cell::new(None),
         }
     }
 
-    /// Sets `maxmemory` (0: no limit) and its policy. Changing the policy is O(keys).
-    pub fn set_limit(&mut self, bytes_max: u64, policy: Policy) {
+    /// Sets the size above which commands that add data fail. 0 means no limit.
+    pub fn set_limit(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max;
-        self.accounting.eviction.set_policy(policy, &mut self.databases);
-    }
-
-    /// Lowers the limit to just below the size at which `is_limited` became true. Call it after [`Self::set_limit`].
-    /// If the policy evicts, a small part of the limit always remains, so that an empty cache can still work.
-    pub(crate) fn limit_growth(&mut self, is_limited: bool) {
-        self.floor_bytes = (self.bytes_max / FLOOR_PART).max(FLOOR_BYTES_MIN);
-        // A limit of 0 would mean no limit.
-        let bytes_min = if self.accounting.eviction.policy.evicts() { self.floor_bytes } else { 1 };
-        let present_bytes = self.used_bytes().saturating_sub(1).max(bytes_min);
-        self.ceiling_bytes = is_limited.then_some(self.ceiling_bytes.unwrap_or(present_bytes));
-        if let Some(ceiling) = self.ceiling_bytes {
-            self.bytes_max = if self.bytes_max == 0 { ceiling } else { self.bytes_max.min(ceiling) };
-        }
-    }
-
-    /// Lowers the limit of [`Self::limit_growth`] by one step, and returns it. Returns `None` if growth is not limited,
-    /// or the policy does not evict.
-    pub(crate) fn lower_ceiling(&mut self) -> Option<u64> {
-        let ceiling = self.ceiling_bytes.filter(|_| self.accounting.eviction.policy.evicts())?;
-        let used_bytes = self.used_bytes();
-        let lowered = ceiling.min(used_bytes - used_bytes / CEILING_STEP_PART).max(self.floor_bytes);
-        self.ceiling_bytes = Some(lowered);
-        self.bytes_max = if self.bytes_max == 0 { lowered } else { self.bytes_max.min(lowered) };
-        Some(self.bytes_max)
-    }
-
-    /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
-    ///
-    /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
-    /// substantially, each call does only a part of the work.
-    #[inline]
-    pub fn perform_evictions(&mut self) -> bool {
-        !self.is_full() || self.evict_to(self.bytes_max)
-    }
-
-    /// Like [`Self::perform_evictions`], for another limit.
-    pub(crate) fn evict_to(&mut self, bytes_max: u64) -> bool {
-        for _ in 0..EVICTIONS_MAX {
-            if !self.exceeds(bytes_max) {
-                break;
-            }
-            let victim = match self.accounting.eviction.policy.victims {
-                Victims::NextToExpire => self.accounting.deadlines.first(&self.databases.0),
-                _ => self.accounting.eviction.queues.victim(&mut self.databases.0),
-            };
-            let Some((db, place)) = victim else { return false };
-            self.discard_evicted(db, place);
-        }
-        true
     }
 
     /// Removes up to `keys_max` expired keys, and as many expired fields, fill tokens and marks, earliest first.
@@ -342,7 +274,6 @@ impl Keyspace {
     }
 
     fn discard_evicted(&mut self, db: u8, place: Place) {
-        self.record_eviction(db, place);
         self.discard_as(('e', "evicted"), db, place);
         self.counters.evicted += 1;
         self.accounting.record_no_writer();
@@ -422,11 +353,6 @@ impl Keyspace {
         }
     }
 
-    /// Sets the event counts to 0.
-    pub(crate) fn reset_stats(&mut self) {
-        self.counters = Stats::default();
-    }
-
     /// Checks the counts of bytes and deadlines against the keys. It is meant for tests. O(keys).
     ///
     /// # Panics
@@ -462,12 +388,7 @@ impl Keyspace {
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
-        self.accounting.bytes + self.accounting.eviction.queues.bytes()
-    }
-
-    /// Whether the database has keys. Those that have expired count until they are removed.
-    pub(crate) fn has_keys(&self, db: u8) -> bool {
-        self.databases[db].len() > 0
+        self.accounting.bytes
     }
 
     pub(crate) fn database_bytes(&self, db: u8) -> u64 {
@@ -493,17 +414,13 @@ impl Keyspace {
         self.databases[db].iter_from(cursor).take(count).map(|entry| entry.name().len() as u64).sum()
     }
 
-    /// The eviction policy of the durable class, as the log has last set it.
-    pub(crate) fn logged_policy(&self) -> Policy {
-        self.accounting.logged_policy
+    /// The eviction policy, as the log has last set it.
+    pub(crate) fn policy(&self) -> Policy {
+        self.accounting.policy
     }
 
-    pub(crate) fn set_logged_policy(&mut self, policy: Policy) {
-        self.accounting.logged_policy = policy;
-    }
-
-    pub(crate) fn bytes_max(&self) -> u64 {
-        self.bytes_max
+    pub(crate) fn set_policy(&mut self, policy: Policy) {
+        self.accounting.policy = policy;
     }
 
     /// Whether the keys take more memory than `bytes_max`. 0 means no limit.
@@ -591,7 +508,7 @@ impl Keyspace {
     }
 
     /// Reports that any key may have changed, and revokes all fill tokens.
-    pub(crate) fn invalidate_all(&mut self) {
+    fn invalidate_all(&mut self) {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
         }
@@ -618,13 +535,8 @@ impl Keyspace {
         self.accounting.mark_key_ready(db, key);
     }
 
-    /// Whether deleted collections are freed later: by the [`Garbage`], or by [`Self::free_slice`].
-    pub(crate) fn frees_lazily(&self) -> bool {
-        self.is_durable() || self.accounting.lazy_free.is_some()
-    }
-
     /// Whether this is a replica. Only a replica has speculations, and its journal is set aside during one.
-    fn is_durable(&self) -> bool {
+    fn is_replica(&self) -> bool {
         self.accounting.journal.is_some() || self.is_speculating()
     }
 
@@ -635,15 +547,7 @@ impl Keyspace {
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         let may_have_orphans = self.share.orphans_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
-        // Taking the table cancels a copy to another keyspace. A slot migration restarts. A handover, which copies all
-        // slots of the memory class, would fail instead, and the other databases would be lost.
-        let may_be_handover = |export_stream: &ExportStream| {
-            self.accounting.journal.is_none() && export_stream.slots.includes(&self.slots())
-        };
-        self.frees_lazily()
-            && !may_have_orphans
-            && is_large
-            && !self.accounting.export_stream.as_deref().is_some_and(may_be_handover)
+        self.is_replica() && !may_have_orphans && is_large
     }
 
     /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small
@@ -661,7 +565,6 @@ impl Keyspace {
     }
 
     fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
-        self.accounting.eviction.queues.compact(&self.databases.0);
         self.accounting.added(db, &mut entry);
         if let Some(undo) = &mut self.accounting.undo {
             undo.inserted(db, &entry);
@@ -703,24 +606,6 @@ impl Keyspace {
     }
 }
 
-impl Stats {
-    /// Adds the stats of another group.
-    pub(crate) fn plus(mut self, other: Self) -> Self {
-        self.used_bytes += other.used_bytes;
-        self.hits += other.hits;
-        self.misses += other.misses;
-        self.expired += other.expired;
-        self.evicted += other.evicted;
-        self.mark_bytes = self.mark_bytes.max(other.mark_bytes);
-        self.dropped_marks += other.dropped_marks;
-        for (sum, db) in self.databases.iter_mut().zip(other.databases) {
-            sum.keys += db.keys;
-            sum.expires += db.expires;
-        }
-        self
-    }
-}
-
 impl<T> Index<u8> for PerDatabase<T> {
     type Output = T;
 
@@ -741,14 +626,6 @@ fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, coun
     ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
 }
 
-/// One step of [`Keyspace::lower_ceiling`] frees one part in this many of the keys' size.
-const CEILING_STEP_PART: u64 = 128;
-/// Memory pressure leaves an evicting keyspace one part in this many of its limit.
-const FLOOR_PART: u64 = 8;
-/// What memory pressure leaves an evicting keyspace whose limit is small, or that has none.
-const FLOOR_BYTES_MIN: u64 = 1 << 20;
-/// The maximum number of keys that one call evicts: a few milliseconds of work.
-const EVICTIONS_MAX: usize = 16_384;
 /// The maximum number of expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until
 /// `expire` runs.
 const EXPIRED_FIELDS_PER_KEY_MAX: usize = 1024;

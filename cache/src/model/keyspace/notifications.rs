@@ -10,7 +10,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 use super::Keyspace;
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 
 /// The value of `notify-keyspace-events`. It parses from and prints as Redis' letters. The default is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,10 +53,6 @@ impl Keyspace {
     /// Sets the classes to collect. Without `K` or `E` nothing is published, so nothing is collected.
     pub(crate) fn report_events(&mut self, wanted: EventClasses) {
         self.notifications.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
-    }
-
-    pub(crate) fn reported_events(&self) -> EventClasses {
-        self.notifications.wanted
     }
 
     #[inline]

@@ -28,7 +28,7 @@ use super::journal::{ELEMENT, FILL, HEADER, Journal, KEY, MARK, TOMBSTONE, eleme
 use super::marks::Mark;
 use super::record::{Record, is_long};
 use super::{Keyspace, PerDatabase};
-use crate::model::classes::TABLES;
+use crate::model::databases::TABLES;
 use crate::model::error::FormatError;
 use crate::model::fill::FillGrant;
 use crate::model::hash::Hasher;
@@ -137,7 +137,7 @@ impl Keyspace {
             clock_ms,
             digest,
             cleared_at: self.accounting.cleared_at.0.into(),
-            policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
+            policy: self.policy().evicts().then(|| self.policy().to_string()),
             tombstone_min: self.accounting.tombstone_min,
         };
 
@@ -230,7 +230,7 @@ impl RowLoader {
                     *at = *saved;
                 }
                 let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
-                keyspace.set_logged_policy(policy.unwrap_or_default());
+                keyspace.set_policy(policy.unwrap_or_default());
                 self.state = Some((keyspace, header.clock_ms));
             }
             (&[TOMBSTONE, high, low], Some((keyspace, _))) => {

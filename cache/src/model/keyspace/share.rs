@@ -6,13 +6,10 @@
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! orphans: keys that have arrived early or have not been deleted yet. No command sees or changes an orphan.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::{Entry, Keyspace};
-use crate::SLOTS;
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::partition::SlotSet;
 use crate::model::table::Item;
 
@@ -35,13 +32,11 @@ pub(crate) struct ImportStream {
     pub(crate) number: u64,
     /// The bytes of chunks that end in the middle of a key or a row batch. They are decoded when the rest has arrived.
     pub(crate) parts: Vec<Bytes>,
-    /// The arriving keys that were evicted, and whose further row batches are dropped. The durable class evicts none.
-    pub(super) evicted: BTreeSet<(u8, Vec<u8>)>,
 }
 
 impl ImportStream {
     pub(crate) const fn new(stream: u64, number: u64, parts: Vec<Bytes>) -> Self {
-        Self { stream, number, parts, evicted: BTreeSet::new() }
+        Self { stream, number, parts }
     }
 }
 
@@ -68,8 +63,7 @@ impl Keyspace {
         if !slots.includes(&self.slots()) {
             self.share.orphans_from = Some(0);
         }
-        let has_all = slots.count() >= usize::from(SLOTS);
-        self.share.slots = if has_all { None } else { Some(slots) };
+        self.share.slots = slots.unless_all();
     }
 
     /// Serves further slots, whose keys have arrived. All orphan keys must belong to them.

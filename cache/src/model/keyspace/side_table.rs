@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::PerDatabase;
-use crate::model::classes::TABLES;
+use crate::model::databases::TABLES;
 use crate::model::timed_map::{Timed, TimedMap};
 
 /// A [`TimedMap`] for each database.

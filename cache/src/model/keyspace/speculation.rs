@@ -12,7 +12,6 @@
 use std::mem;
 
 use super::changes::ChangedKeys;
-use super::defragmentation::Holes;
 use super::export_stream::ExportStream;
 use super::journal::Journal;
 use super::notifications::Notifications;
@@ -29,7 +28,6 @@ pub(crate) struct Speculation {
     changes: Option<ChangedKeys>,
     ready: Option<ReadyKeys>,
     export_stream: Option<Box<ExportStream>>,
-    holes: Holes,
     notifications: Notifications,
     counter: u64,
     counters: Stats,
@@ -52,7 +50,6 @@ impl Keyspace {
             changes: accounting.changes.take(),
             ready: accounting.ready.take(),
             export_stream: accounting.export_stream.take(),
-            holes: mem::take(&mut accounting.holes),
             notifications: mem::take(&mut self.notifications),
             counter: accounting.counter,
             counters: self.counters,
@@ -75,7 +72,6 @@ impl Keyspace {
         self.accounting.changes = speculation.changes;
         self.accounting.ready = speculation.ready;
         self.accounting.export_stream = speculation.export_stream;
-        self.accounting.holes = speculation.holes;
         self.notifications = speculation.notifications;
         self.accounting.counter = speculation.counter;
         self.counters = speculation.counters;

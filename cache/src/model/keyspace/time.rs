@@ -69,11 +69,6 @@ impl Keyspace {
         entry.deadline().map(|deadline| self.resolve(deadline))
     }
 
-    /// The last `now_ms` at which the entry exists with all its fields.
-    pub(crate) fn first_expiry(&self, entry: &Entry) -> Option<u64> {
-        entry.field_deadlines().into_iter().chain([entry.deadline()]).flatten().map(|at| self.resolve(at)).min()
-    }
-
     /// Whether the last `now_ms` of the entry, or of one of its fields, is in `span`.
     pub(crate) fn expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
         self.expiry(entry).is_some_and(|at| span.contains(&at)) || self.field_expires_within(entry, span)

@@ -22,7 +22,7 @@ use super::record::Record;
 use super::saved::{load_element, validate};
 use super::share::{ImportStream, Page};
 use super::{Entry, Keyspace, field_names};
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::error::FormatError;
 use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
@@ -86,21 +86,6 @@ impl Keyspace {
 
     pub(crate) fn end_export(&mut self) {
         self.accounting.export_stream = None;
-    }
-
-    /// Whether every change so far has been put into a chunk.
-    pub(crate) fn is_exported(&self) -> bool {
-        self.accounting.export_stream.as_ref().is_some_and(|export_stream| export_stream.is_drained())
-    }
-
-    /// Whether the sender should stop pausing between chunks. That is so if changes pile up, or several passes have not
-    /// shrunk them to one chunk.
-    pub(crate) fn is_export_behind(&self) -> bool {
-        self.accounting.export_stream.as_ref().is_some_and(|export_stream| {
-            let is_piling_up = export_stream.changed.len() > export_stream.changed_max / 8;
-            let is_taking_long = export_stream.passes > USUAL_PASSES && !export_stream.queue.is_empty();
-            is_piling_up || is_taking_long
-        })
     }
 
     /// Returns the next chunk, or `None` if the stream has failed or was replaced.
@@ -211,14 +196,6 @@ impl Keyspace {
                 StepResult::Done
             }
             _ => StepResult::Rejected,
-        }
-    }
-
-    /// Deletes the key in every database. A leader leaves out of a handover each key that a transaction may still
-    /// change.
-    pub(crate) fn remove_everywhere(&mut self, key: &[u8]) {
-        for db in 0..DATABASES {
-            self.remove_stored(db, key);
         }
     }
 
@@ -337,10 +314,6 @@ impl Keyspace {
                 Some(record) => record,
                 None => {
                     self.remove_stored(db, &key);
-                    // A large key begins with its deletion, so its row batches count again.
-                    if let Some(import_stream) = &mut self.share.import_stream {
-                        import_stream.evicted.remove(&(db, key));
-                    }
                     continue;
                 }
             };
@@ -363,7 +336,6 @@ impl Keyspace {
 }
 
 const CHUNK_BYTES_MAX: usize = 256 << 10;
-const USUAL_PASSES: u32 = 3;
 /// After this many passes the copy counts as caught up. If commands change keys faster than they are copied, further
 /// passes gain nothing.
 const PASSES_MAX: u32 = 8;

@@ -21,9 +21,9 @@ use super::entry::Entry;
 use super::entry_meta::EntryMeta;
 use super::marks::Mark;
 use super::record::sequence_of;
+use super::usage::Usage;
 use crate::model::deadlines::Index;
 use crate::model::fill::FillGrant;
-use crate::model::s3fifo::Usage;
 use crate::model::table::{Item, Table};
 use crate::model::value::Row;
 

@@ -1,4 +1,4 @@
-//! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
+//! Eviction: the leader picks keys, and every replica deletes those that the log names.
 //!
 //! The leader calls `pick_victims` when memory is full, and each replica calls `evict` when it applies the entry. A
 //! sample is the keys in a range of hashes. The hand is where the next range begins. It rotates as in the CLOCK
@@ -10,24 +10,24 @@
 
 use super::eviction::Victims;
 use super::{Entry, Keyspace, Watch};
-use crate::model::classes::DATABASES;
+use crate::model::databases::DATABASES;
 use crate::model::table::Item;
 
 impl Keyspace {
     /// How far writes may exceed the memory limit while the leader evicts. It is 0 if no key can be evicted.
     pub(crate) fn headroom(&self) -> u64 {
-        let has_victims = |db| match self.accounting.logged_policy.victims {
+        let has_victims = |db| match self.accounting.policy.victims {
             Victims::None => false,
             Victims::All => self.databases[db].len() > 0,
             Victims::Volatile | Victims::NextToExpire => self.accounting.volatile[db] > 0,
         };
-        if self.accounting.logged_policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
+        if self.accounting.policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
     }
 
     /// Returns keys that together hold about `bytes`, or as many as one log entry should name. It changes nothing
     /// replicated. Each `Watch` is just a key with its version, and has nothing to do with the command `WATCH`.
     pub(crate) fn pick_victims(&mut self, mut bytes: u64) -> Vec<Watch> {
-        let victims = self.accounting.logged_policy.victims;
+        let victims = self.accounting.policy.victims;
         let hand = self.accounting.victim_hand;
         let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());

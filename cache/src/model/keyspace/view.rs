@@ -11,7 +11,6 @@ use super::fills::FillMode;
 use super::marks::{Freshness, WriteScope};
 use super::undo::Before;
 use super::{Access, Event, Keyspace};
-use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
 use crate::model::fill::{FillGrant, FillLease, FillToken};
 use crate::model::hash::Hasher;
@@ -65,10 +64,6 @@ impl View<'_> {
         View { freshness: self.freshness, ..self.keyspace.view(db, self.now_ms, self.access) }
     }
 
-    pub(crate) fn class(&self) -> Class {
-        self.keyspace.classes.of(self.number)
-    }
-
     pub(crate) fn in_script(&self) -> bool {
         self.keyspace.in_script
     }
@@ -84,11 +79,6 @@ impl View<'_> {
     /// Whether this is a later attempt of a command that has blocked.
     pub(crate) fn has_blocked(&self) -> bool {
         self.keyspace.has_blocked
-    }
-
-    /// The memory limit of the keyspace, or 0 for none.
-    pub(crate) fn bytes_max(&self) -> u64 {
-        self.keyspace.bytes_max
     }
 
     /// Charges `work` to the command, and fails if that exceeds its limit. Call it before changing anything.
@@ -249,7 +239,6 @@ impl View<'_> {
             }
             Ok(place) => {
                 let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
-                accounting.eviction.queues.compact(&databases.0);
                 let entry = &mut databases[self.number][place];
                 let before = Footprint::of(entry);
                 // The old value may be a collection. Wake the readers that wait in it, and hand it to the garbage.
@@ -386,7 +375,7 @@ impl View<'_> {
 
     /// Whether [`Self::rebuild`] is the faster way to remove `removed` of `len` elements.
     pub(crate) fn prefers_rebuild(&self, removed: usize, len: usize) -> bool {
-        self.keyspace.frees_lazily() && removed > 1024 && removed > len / 2
+        self.keyspace.is_replica() && removed > 1024 && removed > len / 2
     }
 
     /// Removes most of a collection by copying the rest to a new one. The old one is freed like a deleted value.
@@ -611,7 +600,6 @@ impl View<'_> {
     /// Changes an entry in place, and reports that to the accounting.
     pub(super) fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
         let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
-        accounting.eviction.queues.compact(&databases.0);
         let entry = &mut databases[self.number][place];
         let before = Footprint::of(entry);
         change(entry);
@@ -644,24 +632,12 @@ impl View<'_> {
             return Ok(place);
         }
 
-        // The key has expired. A durable read runs on one replica only, so it must leave the entry where it is.
-        if self.access == Access::Read && self.keyspace.is_durable() {
+        // The key has expired. A read runs on one replica only, so it must leave the entry where it is.
+        if self.access == Access::Read && self.keyspace.is_replica() {
             return Err(place);
         }
         self.keyspace.discard_expired(self.number, place);
         self.table().search(key.hash, key.name)
-    }
-
-    /// Like [`Self::peek`], for a key that the request does not name, as with a pattern of `SORT`. The server cannot
-    /// load such a key beforehand, so a bound key counts as missing unless it happens to be loaded.
-    pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
-        self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
-    }
-
-    /// Rejects a bound key, which clients must write in the key-value store. `Keyspace::execute` checks this only for
-    /// the selected database, so a command that writes to another one must call it.
-    pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
-        if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
 
     /// Requests the fill token of a missing key. A new token is made from `random`, and expires after `lease_ms`.
@@ -672,7 +648,7 @@ impl View<'_> {
             self.keyspace.fill_mode = FillMode::NeedsLog;
             return lease;
         }
-        // A durable read leaves an expired entry in place. Removing it later would revoke the token.
+        // A read leaves an expired entry in place. Removing it later would revoke the token.
         self.keyspace.expire_key(self.number, key, self.now_ms);
         self.keyspace.accounting.set_fill(self.number, key, Some(FillGrant::new(token, self.now_ms, lease_ms)));
         lease
@@ -699,19 +675,12 @@ impl View<'_> {
         // A copy to another group learns of deletions key by key. It would miss these, so it must restart.
         keyspace.end_export();
         let accounting = &mut keyspace.accounting;
-        let mut table = mem::replace(&mut keyspace.databases[db], Table::new());
+        let table = mem::replace(&mut keyspace.databases[db], Table::new());
         let bytes = accounting.database_bytes[db];
         let deadlines = accounting.deadlines.take_table(db);
         accounting.field_deadlines.take_table(db);
-        accounting.eviction.queues.forget_table(db, &mut table);
-        accounting.loading.unload_database(db);
-        if let Some(lazy) = &mut accounting.lazy_free {
-            lazy.add_database(table);
-            lazy.add_index(deadlines);
-        } else {
-            accounting.garbage.databases.push((db, table, deadlines));
-            accounting.garbage.bytes += bytes;
-        }
+        accounting.garbage.databases.push((db, table, deadlines));
+        accounting.garbage.bytes += bytes;
         accounting.bytes -= bytes;
         accounting.database_bytes[db] = 0;
         accounting.name_bytes[db] = 0;

@@ -1,4 +1,4 @@
-//! The slot map together with the move in progress and the classes of the databases.
+//! The slot map together with the move in progress.
 //!
 //! A move passes through the five [`Phase`]s, and each phase is a [`Layout`] in the log of one group: `Planned` and
 //! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts
@@ -9,12 +9,11 @@ use std::collections::BTreeSet;
 use triune_transport::GroupId;
 
 use super::{GROUP_LIMIT, SlotMap, Span};
-use crate::Classes;
 
 /// One state of the whole cluster's slots.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Layout {
-    /// Rises by one with each [`Phase`]. A change of classes adds five, as a whole move does, so the phase stays.
+    /// Rises by one with each [`Phase`].
     #[prost(uint64, tag = "1")]
     pub version: u64,
     /// The group of each slot. It changes at [`Phase::Released`].
@@ -26,9 +25,6 @@ pub struct Layout {
     /// The group that releases the moving slots. It has no meaning while nothing moves.
     #[prost(uint32, tag = "4")]
     source: u32,
-    /// One bit for each memory database. [`Self::classes`] decodes it.
-    #[prost(uint32, optional, tag = "5")]
-    memory_databases: Option<u32>,
 }
 
 /// The phase of a slot migration.
@@ -55,30 +51,22 @@ pub struct Ownership {
     /// In group 0, the map that the moves lead to.
     #[prost(message, required, tag = "2")]
     pub goal: SlotMap,
-    /// Counts the owners of the memory class. Unlike terms, it has no gaps. So a new owner can tell whether the keys
-    /// that it is offered come from the owner just before it, and are the newest.
+    /// Counts the owners that have registered. Unlike terms, it has no gaps.
     #[prost(uint64, tag = "3")]
     pub owner_number: u64,
-    /// The terms of the last few owners, the latest first.
-    #[prost(uint64, repeated, tag = "4")]
-    pub epochs: Vec<u64>,
+    /// The term of the last of them.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
 }
 
 impl Ownership {
     /// Numbers the owner of the term `epoch`. A registration that is retried in the same term gets the same number.
     pub(crate) fn register_owner(&mut self, epoch: u64) -> u64 {
-        if self.epochs.first() != Some(&epoch) {
-            self.epochs.insert(0, epoch);
-            self.epochs.truncate(OWNERS_REMEMBERED);
+        if self.owner_number == 0 || self.epoch != epoch {
+            self.epoch = epoch;
             self.owner_number += 1;
         }
         self.owner_number
-    }
-
-    /// The term of the owner with this number, if it is one of the last few.
-    pub(crate) fn epoch_of(&self, owner_number: u64) -> Option<u64> {
-        let age = self.owner_number.checked_sub(owner_number)?;
-        self.epochs.get(usize::try_from(age).ok()?).copied()
     }
 }
 
@@ -94,21 +82,8 @@ impl Layout {
         }
     }
 
-    /// Returns the classes of the databases. They change only while group 0 has all slots. Another group learns them
-    /// before it gets a slot.
-    #[inline]
-    pub fn classes(&self) -> Classes {
-        Classes::from_field(self.memory_databases)
-    }
-
     pub(crate) fn is_all_in_first_group(&self) -> bool {
         self.moving.is_none() && self.map.sole_group() == Some(GroupId(0))
-    }
-
-    /// The layout that follows this one when the databases get these classes.
-    #[must_use]
-    pub fn with_classes(&self, classes: Classes) -> Self {
-        Self { version: self.version + PHASES, memory_databases: classes.to_field(), ..self.clone() }
     }
 
     /// The group that releases the moving slots.
@@ -176,7 +151,7 @@ impl Layout {
         }
         let span = self.map.moves_to(goal).next()?;
         let source = self.map.group_of(*span.slots().start()).0;
-        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source, ..*self })
+        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source })
     }
 
     /// Returns the layout that a data group must log to agree with this one, if `own`, its last, lacks a step. That happens
@@ -209,9 +184,6 @@ impl Layout {
 }
 
 const PHASES: u64 = 5;
-/// How many owners [`Ownership`] knows the terms of. The memory class survives fewer consecutive failed starts than
-/// this.
-const OWNERS_REMEMBERED: usize = 8;
 
 #[cfg(test)]
 mod tests {

@@ -187,6 +187,11 @@ impl From<Span> for SlotSet {
 }
 
 impl SlotSet {
+    /// Returns `None` if the set has all slots, which is the form in which checks of keys can skip the hashing.
+    pub(crate) fn unless_all(self) -> Option<Self> {
+        (self.count() < usize::from(SLOTS)).then_some(self)
+    }
+
     /// The [digest](Self::digest) of the set of all slots.
     pub(crate) const DIGEST_OF_ALL: u64 = 0;
 

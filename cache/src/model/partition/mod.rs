@@ -16,7 +16,7 @@
 //!    acquires them, so a slot never has two groups.
 //! 2. Every layout after `Planned` follows from the one before, and a group ignores old ones. A step can therefore be
 //!    retried, by any member and at any time.
-//! 3. The source keeps its durable keys until `Acquired`. An interrupted copy restarts.
+//! 3. The source keeps its keys until `Acquired`. An interrupted copy restarts.
 //!
 //! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `leader/transfer/` proposes them.
 
@@ -29,4 +29,4 @@ pub use layout::{Layout, Ownership, Phase};
 pub(crate) use map::{GROUP_LIMIT, SlotSet};
 pub use map::{SlotMap, Span};
 pub use routing::Routing;
-pub use step::{Chunk, Export, Import, OwnerRegistration, Reclassify, Step, StepResult};
+pub use step::{Chunk, Export, Import, Step, StepResult};

@@ -40,8 +40,8 @@ impl Routing {
         Self { layout, weights }
     }
 
-    /// Returns how much the group's durable keys may take, so that no member stores more than `maxmemory`.
-    pub fn durable_bytes_max(&self, group: GroupId, maxmemory: u64) -> u64 {
+    /// Returns how much the group's keys may take, so that no member stores more than `maxmemory`.
+    pub fn bytes_max(&self, group: GroupId, maxmemory: u64) -> u64 {
         match self.weights.get(&group) {
             Some(&(weight, total)) if 0 < weight && weight < total => maxmemory.div_ceil(total) * weight,
             // A group without slots gets the whole limit too, because 0 would mean no limit.
@@ -63,7 +63,7 @@ mod tests {
             let three = |first: u64| Vec::from_iter((first..first + 3).map(|member| NodeId(member % members)));
             let hosts = (0..).zip(&groups).map(|(position, group)| (*group, three(3 * position))).collect();
             let routing = Routing::new(layout.clone(), &hosts);
-            groups.iter().map(|group| routing.durable_bytes_max(*group, 1 << 30)).sum::<u64>() >> 30
+            groups.iter().map(|group| routing.bytes_max(*group, 1 << 30)).sum::<u64>() >> 30
         };
         assert_eq!([3, 6, 12].map(capacity), [1, 2, 4]);
     }
@@ -72,6 +72,6 @@ mod tests {
     fn a_move_takes_no_space_from_its_source() {
         let goal = Layout::default().map.spread(&[GroupId(2000)]);
         let routing = Routing::new(Layout::default().plan(&goal).unwrap(), &[(GroupId(2000), vec![NodeId(1)])].into());
-        assert_eq!([0, 2000].map(|group| routing.durable_bytes_max(GroupId(group), 1 << 30)), [1 << 30; 2]);
+        assert_eq!([0, 2000].map(|group| routing.bytes_max(GroupId(group), 1 << 30)), [1 << 30; 2]);
     }
 }

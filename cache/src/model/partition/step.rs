@@ -8,7 +8,7 @@ use prost::{Message, Oneof};
 
 use super::{Layout, SlotMap, Span};
 
-/// One logged change to a group's slots, owner or classes.
+/// One logged change to a group's slots or owner.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum Step {
     /// In group 0: makes it the goal that these slots belong to this group.
@@ -31,12 +31,9 @@ pub enum Step {
     /// Deletes some keys of slots that the group has released in the move with this number.
     #[prost(uint64, tag = "6")]
     DeleteOrphans(u64),
-    /// Announces an owner of the memory class, before it serves. The log gives each owner the next owner number.
-    #[prost(message, tag = "7")]
-    RegisterOwner(OwnerRegistration),
-    /// In group 0, before an owner serves: changes the class of databases that have no keys.
-    #[prost(message, tag = "8")]
-    Reclassify(Reclassify),
+    /// Announces the owner of this term, before it serves. The log gives each owner the next number.
+    #[prost(uint64, tag = "7")]
+    RegisterOwner(u64),
 }
 
 /// The argument of [`Step::Export`].
@@ -65,32 +62,6 @@ pub struct Import {
     /// must not reject the chunk.
     #[prost(bool, tag = "3")]
     pub is_urgent: bool,
-}
-
-/// The argument of [`Step::RegisterOwner`].
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct OwnerRegistration {
-    /// The term of the new owner.
-    #[prost(uint64, tag = "1")]
-    pub(crate) epoch: u64,
-    /// In group 0: one bit for each database that is to be in the memory class. Only a new cluster adopts it.
-    #[prost(uint32, optional, tag = "3")]
-    pub(crate) memory_databases: Option<u32>,
-}
-
-/// The argument of [`Step::Reclassify`].
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Reclassify {
-    /// The owner that has found the memory databases empty. Only an owner can see their keys. If there is a later owner
-    /// by now, they may have keys again, and the step has no effect.
-    #[prost(uint64, tag = "1")]
-    pub(crate) owner_number: u64,
-    /// The version of the layout that this owner has seen. With any other, the step has no effect.
-    #[prost(uint64, tag = "2")]
-    pub(crate) version: u64,
-    /// The classes that it wants: one bit for each database, set for the memory class.
-    #[prost(uint32, optional, tag = "3")]
-    pub(crate) memory_databases: Option<u32>,
 }
 
 /// A chunk of a stream of keys.
@@ -133,7 +104,7 @@ pub enum StepResult {
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Step", tags = "1, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Step", tags = "1, 3, 4, 5, 6, 7, 9")]
     step: Option<Step>,
 }
 

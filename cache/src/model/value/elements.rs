@@ -44,10 +44,6 @@ impl<L> Form<L> {
     pub(super) fn large(&self) -> Option<&L> {
         if let Self::Large(large) = self { Some(large) } else { None }
     }
-
-    pub(super) fn into_large(self) -> Option<L> {
-        if let Self::Large(large) = self { Some(*large) } else { None }
-    }
 }
 
 impl<'a, E: Element<'a>> Elements<'a, E> {

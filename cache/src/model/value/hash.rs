@@ -115,12 +115,6 @@ impl Hash {
         fields
     }
 
-    /// Frees one element of a large hash with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        let large = self.0.into_large().into_iter();
-        large.flat_map(|large| large.fields.into_items().map(drop).chain(large.deadlines.into_iter().map(drop)))
-    }
-
     /// Stores a field and sets the [counter](Self::sequence). A field that exists keeps its sequence number.
     fn put(&mut self, field: Field<'_>, counter: u64, hasher: Hasher) {
         if let Form::Packed(packed) = &mut self.0

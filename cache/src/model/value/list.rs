@@ -58,11 +58,6 @@ impl List {
     fn label(&self, index: usize) -> Option<u64> {
         self.elements.slice(index..self.len().min(index + 1)).next().map(|(label, _)| label.0)
     }
-
-    /// Frees one block with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        self.elements.into_steps()
-    }
 }
 
 impl Edit<'_, List> {

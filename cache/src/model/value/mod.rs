@@ -97,7 +97,7 @@ pub(crate) struct Changes {
     pub(crate) any: bool,
     /// Whether a blocked read of a stream may get a reply now.
     pub(crate) wakes_readers: bool,
-    /// The changed rows. `None` if they are not recorded, as in a database that is only in memory, or while loading.
+    /// The changed rows. `None` if they are not recorded, as while loading.
     pub(crate) rows: Option<Vec<Row>>,
     /// The changed rows as they were before, without a value if they were missing. `None` unless the edit will be undone.
     pub(crate) old_rows: Option<Vec<Row>>,
@@ -191,13 +191,6 @@ macro_rules! collections {
                 self.collection().map_or_else(|| self.bytes(), Collection::expanded_bytes)
             }
 
-            /// Returns an iterator that frees one element or block with each step.
-            pub(crate) fn into_steps(self) -> Box<dyn Iterator<Item = ()> + Send> {
-                match self {
-                    Self::String(_) => Box::new(std::iter::empty()),
-                    $(Self::$variant(inner) => Box::new(inner.into_steps())),*
-                }
-            }
         }
 
         $(impl Variant for $variant {

@@ -41,10 +41,6 @@ impl<T> Ranking<T> {
         })
     }
 
-    pub(super) fn into_items(self) -> impl Iterator<Item = T> {
-        self.leaves.into_iter().flatten()
-    }
-
     pub(super) fn insert(&mut self, rank: usize, item: T) {
         let (leaf, offset) = self.lengths.locate(rank);
         self.leaves[leaf].insert(offset, item);

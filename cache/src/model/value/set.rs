@@ -71,11 +71,6 @@ impl Set {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|name| parse_int(name).is_some())
     }
 
-    /// Frees one element of a large set with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        self.0.into_large().into_iter().flat_map(|large| large.members.into_items()).map(drop)
-    }
-
     /// Adds a member if it is missing.
     fn put(&mut self, name: &[u8], hasher: Hasher) {
         if let Form::Packed(packed) = &mut self.0

@@ -114,12 +114,6 @@ impl SortedSet {
         self.len() <= SMALL_LEN_MAX && self.iter().all(|member| member.name.len() <= LISTPACK_STRING_MAX)
     }
 
-    /// Frees one element of a large set with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        let large = self.0.into_large().into_iter();
-        large.flat_map(|large| large.members.into_items().chain(large.ranking.into_items())).map(drop)
-    }
-
     /// Adds a member or changes its score. Returns whether that is a change.
     fn put(&mut self, member: Scored<'_>, hasher: Hasher) -> bool {
         if let Form::Packed(packed) = &mut self.0 {

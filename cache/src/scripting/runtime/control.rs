@@ -1,7 +1,6 @@
 //! Lets the thread that serves Redis commands watch and stop a script that runs on another thread.
 //!
-//! Both threads share one [`Control`]. A script can be stopped until it begins to write. Both happen under one lock, so
-//! only one of them wins.
+//! Both threads share one [`Control`]. A script can always be stopped, because its writes are undone until their commit.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,12 +25,8 @@ pub(crate) struct Running {
     pub(crate) job: usize,
     /// `None` for a script that is not a function.
     pub(crate) function: Option<RunningFunction>,
-    /// Whether the script has made a change that cannot be undone.
-    pub(crate) has_written: bool,
     /// Why the script must stop.
     pub(crate) stop: Option<Error>,
-    /// The text of `stop`, if it comes from [`Control::fail`]. The interpreter raises it in place of "Script killed".
-    pub(crate) failure: Option<&'static str>,
 }
 
 /// What `FUNCTION STATS` reports while a function runs.
@@ -48,14 +43,6 @@ impl Control {
         *self.running() = Some(running);
     }
 
-    /// Makes the script unstoppable. Returns false if it was stopped first.
-    pub(crate) fn begin_writing(&self) -> bool {
-        let mut running = self.running();
-        let Some(script) = running.as_mut().filter(|script| script.stop.is_none()) else { return false };
-        script.has_written = true;
-        true
-    }
-
     /// Records the end of the script, and returns why it was stopped, if it was.
     pub(crate) fn end(&self) -> Option<Error> {
         let mut running = self.running();
@@ -63,10 +50,10 @@ impl Control {
         running.take()?.stop
     }
 
-    /// Stops the running script. Returns false if there is none, or it has written already.
+    /// Stops the running script. Returns false if there is none.
     pub(crate) fn stop(&self, reason: Error) -> bool {
         let mut running = self.running();
-        let Some(script) = running.as_mut().filter(|script| !script.has_written) else { return false };
+        let Some(script) = running.as_mut() else { return false };
         script.stop.get_or_insert(reason);
         self.stopped.store(true, Relaxed);
         true
@@ -78,18 +65,7 @@ impl Control {
         self.stopped.store(true, Relaxed);
     }
 
-    /// Aborts the running script with an error that it cannot catch, even if it has written. It is for a command such
-    /// as `SELECT`, which never fails in Redis, so that a script would ignore the error and continue in the wrong
-    /// database.
-    pub(crate) fn fail(&self, text: &'static str) {
-        if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {
-            script.stop = Some(Error::new(text));
-            script.failure = Some(text);
-            self.stopped.store(true, Relaxed);
-        }
-    }
-
-    /// Stops this script and all later ones, even after a write. The serving thread calls it when it no longer waits
+    /// Stops this script and all later ones. The serving thread calls it when it no longer waits
     /// for them, and so will never use what they have changed.
     pub(crate) fn abandon(&self) {
         self.abandoned.store(true, Relaxed);

@@ -1,16 +1,17 @@
-//! What a connection sends to the durable class, and what it gets back.
+//! What a connection sends to the log, and what it gets back.
 //!
-//! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
-//! two types for requests to an owner. The field numbers are part of the log format.
+//! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. A job for an owner has a
+//! batch too. The field numbers are part of the log format.
 
 use bytes::Bytes;
 
 use super::Section;
-use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
+use crate::model::databases::{DATABASES, TABLES};
 use crate::model::error::{Error, Result};
-use crate::model::keyspace::{Freshness, Keyspace, Watch};
+use crate::model::keyspace::{Freshness, Watch};
 use crate::model::number::parse_int;
+use crate::model::partition::SlotSet;
 use crate::model::resp::{Parser, Splices};
 
 /// Commands that run atomically: a transaction, or the pipelines of one or more connections.
@@ -22,7 +23,7 @@ pub struct Batch {
     /// Whether the replies use RESP3.
     #[prost(bool, tag = "2")]
     pub resp3: bool,
-    /// RESP requests: data commands, and `SELECT` of a durable database.
+    /// RESP requests: data commands and `SELECT`.
     #[prost(bytes = "bytes", tag = "3")]
     pub commands: Bytes,
     /// Whether this is the body of `MULTI`. No command blocks then, and memory is checked once, at the start.
@@ -72,9 +73,6 @@ pub struct Batch {
     /// slots.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
-    /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still current.
-    #[prost(uint32, optional, tag = "14")]
-    pub memory_databases: Option<u32>,
     /// If not empty, the commands are divided into these parts, which run like separate batches. Only a log entry can
     /// have sections.
     #[prost(message, repeated, tag = "9")]
@@ -82,10 +80,6 @@ pub struct Batch {
 }
 
 impl Batch {
-    pub(crate) fn classes(&self) -> Classes {
-        Classes::from_field(self.memory_databases)
-    }
-
     pub(crate) const fn freshness(&self) -> Freshness {
         if self.is_from_source { Freshness::Current } else { Freshness::Unknown }
     }
@@ -105,19 +99,17 @@ impl Batch {
         }
     }
 
-    /// Whether the batch reached the right class and group. False if its sender's routes were stale.
-    pub(crate) fn belongs_to(&self, keyspace: &Keyspace) -> bool {
-        if self.memory_databases.is_some() && self.classes() != keyspace.classes {
-            return false;
-        }
+    /// Whether the batch reached the right group, which has these `slots`, or all for `None`. False if its sender's routes
+    /// were stale.
+    pub(crate) fn belongs_to(&self, slots: Option<&SlotSet>) -> bool {
         let slots_of_scripts = self.read_set.as_ref().and_then(|read_set| read_set.slots_digest);
-        if slots_of_scripts.is_some_and(|digest| digest != keyspace.slots().digest()) {
+        if slots_of_scripts.is_some_and(|digest| digest != slots.map_or(SlotSet::DIGEST_OF_ALL, SlotSet::digest)) {
             return false;
         }
-        if keyspace.has_all_slots() {
+        let Some(slots) = slots else {
             // Any other digest means that the sender expects only a part of the slots here, and the rest elsewhere.
-            return self.slots_digest == 0;
-        }
+            return self.slots_digest == SlotSet::DIGEST_OF_ALL;
+        };
 
         let mut parser = Parser::default();
         let mut rest = &*self.commands;
@@ -130,13 +122,13 @@ impl Batch {
                 // These need no check. In a script, a command on all keys covers only this group, and the hidden
                 // databases belong to no slot.
                 Ok(command) if self.read_set.is_some() && (command.spans_slots() || db >= DATABASES) => {}
-                Ok(command) if !keyspace.serves_command(command, &args, self.slots_digest) => return false,
+                Ok(command) if !slots.serves_command(command, &args, self.slots_digest) => return false,
                 _ => {}
             }
             rest = rest.split_at(args.consumed).1;
         }
 
-        self.watched_and_read_keys().all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
+        self.watched_and_read_keys().all(|watch| watch.db >= DATABASES.into() || slots.contains_key(&watch.key))
     }
 
     /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.
@@ -262,7 +254,7 @@ pub enum End {
     OutOfMemory,
     /// The estimate of the transaction is above the work limit. Nothing ran.
     TooMuchWork,
-    /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
-    /// Nothing ran. Retry when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
+    /// The group does not have the slots, or a key is locked by a transaction. Nothing ran. Retry
+    /// when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
     TryAgain,
 }

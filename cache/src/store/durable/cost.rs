@@ -21,8 +21,8 @@
 use std::collections::BTreeMap;
 use std::ops::Add;
 
-use crate::model::classes::DATABASES;
 use crate::model::command::{Call, Command, CostClass, Flags, Group};
+use crate::model::databases::DATABASES;
 use crate::model::families::args::index_range;
 use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
 use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};

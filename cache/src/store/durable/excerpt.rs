@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use super::steps::STATE;
 use super::{Batch, BatchExecution, Budget, Durable, Loader, LockedKeys, Replies, ReplyPolicy, Stamp};
-use crate::model::classes::TABLES;
+use crate::model::databases::TABLES;
 use crate::model::error::FormatError;
 use crate::model::keyspace::{Totals, Watch, key_row};
 

@@ -24,12 +24,11 @@ use bytes::Buf as _;
 use super::cost::{Cost, copy_cost, cost_of};
 use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
-use crate::model::classes::Class;
 use crate::model::command::{Call, Command, Flags};
 use crate::model::error::Error;
 use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
-use crate::model::keyspace::{FillMode, Freshness, Keyspace, Policy, STREAM_NODE_ENTRIES};
+use crate::model::keyspace::{FillMode, Freshness, Keyspace, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
@@ -199,7 +198,7 @@ impl BatchExecution {
             stated => stated.saturating_add(keyspace.headroom()),
         };
         // A replica never evicts by itself. The leader logs which keys to evict.
-        keyspace.set_limit(bytes_max, Policy::default());
+        keyspace.set_limit(bytes_max);
         self.has_begun = true;
 
         if self.kind == Kind::Checked && self.batch.read_set.is_some() {
@@ -219,7 +218,7 @@ impl BatchExecution {
 
     fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
         let batch = &self.batch;
-        if batch.is_stale || !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
+        if batch.is_stale || !batch.belongs_to(keyspace.share.slots.as_ref()) || locked_keys.blocks(batch) {
             return Some(End::TryAgain);
         }
         if let Some(end) = self.reason_to_discard(keyspace) {
@@ -501,7 +500,6 @@ impl BatchExecution {
     /// Runs one command, or rejects it with an error, and appends the reply.
     fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
-        let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
         let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;

@@ -151,7 +151,7 @@ impl Loan {
     pub(crate) fn confirms(&self, commit: &Batch) -> bool {
         let Shared { clock_ms, locked_keys, .. } = &*self.0;
         self.lock().as_ref().is_some_and(|Slot { keyspace, .. }| {
-            commit.belongs_to(keyspace)
+            commit.belongs_to(keyspace.share.slots.as_ref())
                 && !locked_keys.blocks(commit)
                 && commit.read_set.as_ref().is_some_and(|read_set| read_set.is_valid(keyspace, *clock_ms, *clock_ms))
         })

@@ -46,8 +46,8 @@ pub(crate) use locked_keys::LockedKeys;
 pub use sections::Section;
 use steps::SlotRows;
 
-use crate::model::classes::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};
 use crate::model::command::{Call, Command, Flags};
+use crate::model::databases::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};
 use crate::model::error::FormatError;
 use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, MarkLimits, Policy, RowLoader, Stats};
 use crate::model::number::parse_int;
@@ -152,7 +152,7 @@ impl Durable {
         if !self.locked_keys.is_empty() && batch.reaches_any_key() {
             return None;
         }
-        if !batch.belongs_to(&self.keyspace) || self.locked_keys.blocks(batch) {
+        if !batch.belongs_to(self.keyspace.share.slots.as_ref()) || self.locked_keys.blocks(batch) {
             return Some(Replies { end: End::TryAgain, ..Replies::default() });
         }
         if let Some(read_set) = &batch.read_set {
@@ -228,19 +228,19 @@ impl Durable {
 
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
     pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
-        let has_other_policy = self.clock_ms.is_some() && self.keyspace.logged_policy() != policy;
+        let has_other_policy = self.clock_ms.is_some() && self.keyspace.policy() != policy;
         // `headroom` is 0 if the policy allows no key to be evicted.
         has_other_policy || self.keyspace.exceeds(bytes_max) && self.keyspace.headroom() > 0
     }
 
     /// The policy of the last [`Self::evict`].
     pub fn policy(&self) -> Policy {
-        self.keyspace.logged_policy()
+        self.keyspace.policy()
     }
 
     /// Picks keys to evict. It changes nothing that is replicated.
     pub fn plan_eviction(&mut self, policy: Policy, bytes_max: u64) -> Eviction {
-        let is_due = self.keyspace.logged_policy() == policy && self.keyspace.exceeds(bytes_max);
+        let is_due = self.keyspace.policy() == policy && self.keyspace.exceeds(bytes_max);
         // Going a little below the limit saves an entry for every write.
         let excess = self.keyspace.used_bytes().saturating_sub(bytes_max - bytes_max / 64);
         let victims = if is_due { self.keyspace.pick_victims(excess) } else { Vec::new() };
@@ -249,7 +249,7 @@ impl Durable {
 
     /// Applies a logged eviction.
     pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
-        self.advance(stamp).set_logged_policy(eviction.policy.parse().unwrap_or_default());
+        self.advance(stamp).set_policy(eviction.policy.parse().unwrap_or_default());
         for victim in &eviction.victims {
             if !self.locked_keys.contains(&victim.key) {
                 self.keyspace.evict(victim);

@@ -13,7 +13,7 @@
 
 use super::ReadSet;
 use super::cost::LOOKUP;
-use crate::model::classes::TABLES;
+use crate::model::databases::TABLES;
 use crate::model::keyspace::{Entry, Keyspace, Watch};
 
 impl ReadSet {

@@ -1,4 +1,4 @@
-//! Applies the logged [`Step`]s that move slots, number the owners and change the classes.
+//! Applies the logged [`Step`]s that move slots and number the owners.
 //!
 //! In a move, the source group exports its keys as a stream of chunks, and the target imports them. The source then
 //! releases the slots, the last chunk lets the target acquire them, and the source garbage-collects its copies.
@@ -17,12 +17,9 @@ use prost::Message;
 
 use super::cost::removal_cost;
 use super::{Durable, ReplyPolicy, Stamp};
-use crate::model::classes::{Class, Classes};
 use crate::model::error::FormatError;
-use crate::model::keyspace::{ExportPhase, ImportStream};
-use crate::model::partition::{
-    Export, Import, Layout, OwnerRegistration, Ownership, Phase, Reclassify, Step, StepResult,
-};
+use crate::model::keyspace::{ExportPhase, ImportStream, Keyspace};
+use crate::model::partition::{Export, Import, Layout, Ownership, Phase, Step, StepResult};
 
 /// The contents of the rows, as they were last taken or loaded. Only what differs from them is written.
 #[derive(Debug, Default)]
@@ -51,22 +48,9 @@ impl Durable {
         &self.ownership
     }
 
-    /// Returns the classes of the databases, or `None` in a new cluster. The first owner or transaction chooses them.
-    pub fn classes(&self) -> Option<Classes> {
-        let Ownership { layout, owner_number, .. } = &self.ownership;
-        (layout.version > 0 || *owner_number > 0 || self.change_count() > 0).then(|| layout.classes())
-    }
-
     /// Returns a number that rises with each change of a key. It is equal on all replicas after the same entry.
     pub fn change_count(&self) -> u64 {
         self.lent.as_ref().map_or_else(|| self.keyspace.change_count(), |lent| lent.change_count)
-    }
-
-    /// Sets the classes of a new cluster. In any other, it has no effect.
-    pub(crate) fn choose_classes(&mut self, field: Option<u32>) {
-        if field.is_some() && self.classes().is_none() {
-            self.adopt(self.ownership.layout.with_classes(Classes::from_field(field)));
-        }
     }
 
     /// Applies a logged step.
@@ -75,9 +59,6 @@ impl Durable {
         // A slot cannot leave while a transaction across groups has one of its keys locked.
         if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
             return StepResult::Again;
-        }
-        if let Step::RegisterOwner(registration) = &step {
-            self.choose_classes(registration.memory_databases);
         }
         let goal = &mut self.ownership.goal;
         match step {
@@ -90,8 +71,7 @@ impl Durable {
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
             Step::DeleteOrphans(move_number) => return self.delete_orphans(move_number),
-            Step::Reclassify(change) => self.reclassify(&change),
-            Step::RegisterOwner(OwnerRegistration { epoch, .. }) => {
+            Step::RegisterOwner(epoch) => {
                 return StepResult::OwnerNumber(self.ownership.register_owner(epoch));
             }
         }
@@ -146,27 +126,13 @@ impl Durable {
         Self { ownership, slot_rows: rows, ..self }
     }
 
-    /// Serves the slots and classes of `layout` from now on, unless it is a late copy of an old one.
+    /// Serves the slots of `layout` from now on, unless it is a late copy of an old one.
     fn adopt(&mut self, layout: Layout) {
         if layout.version > self.ownership.layout.version {
             self.keyspace.set_slots(layout.map.slots_of(layout.home()));
-            self.keyspace.classes = layout.classes();
             // This replica will miss the writes to the keys that have left, and they may return.
-            self.keyspace.revoke_fills_if(|keyspace, db, key| {
-                keyspace.is_foreign(db, key) || keyspace.classes.of(db) == Class::Memory
-            });
+            self.keyspace.revoke_fills_if(Keyspace::is_foreign);
             self.ownership.layout = layout;
-        }
-    }
-
-    /// Changes the class of empty databases, if nothing has changed since the owner requested that.
-    ///
-    /// The version rises even if no class changes, so that a late copy of the step has no effect.
-    fn reclassify(&mut self, change: &Reclassify) {
-        let Ownership { layout, owner_number, .. } = &self.ownership;
-        if (change.version, change.owner_number) == (layout.version, *owner_number) && layout.is_all_in_first_group() {
-            let wanted = Classes::from_field(change.memory_databases);
-            self.adopt(layout.with_classes(layout.classes().changed_to(wanted, |db| self.keyspace.has_keys(db))));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Decides when the leader logs an eviction of durable keys, or its policy.
+//! Decides when the leader logs an eviction of keys, or its policy.
 //!
 //! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
 //! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.

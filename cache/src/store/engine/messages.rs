@@ -10,7 +10,7 @@ use super::Finished;
 use crate::model::partition::{Ownership, Routing, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Loan, MarkedKey, Policy, Publication, ReadyKey, Replies, Stats};
+use crate::{Batch, Budget, ChangedKeys, Loan, Policy, Publication, ReadyKey, Replies, Stats};
 
 /// A request that a replica serves without a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,10 +76,10 @@ pub enum CacheReply {
     Done,
 }
 
-/// A message from this member's Redis service, which holds the values of the memory class.
+/// A message from this member's Redis service.
 #[derive(Debug)]
 pub enum Input {
-    /// The response to [`Event::Prepare`]: the keys are locked, and the transaction now carries their results.
+    /// The response to [`Event::Prepare`]: the transaction now carries the outcome of its scripts.
     Prepared(TxnId, Box<Txn>),
     /// Replaces [`Limits::policy`], after a `CONFIG SET`.
     Policy(Policy),
@@ -92,9 +92,9 @@ pub enum Input {
 /// A message to this member's Redis service.
 #[derive(Debug)]
 pub enum Event {
-    /// Blocked commands may continue at these durable keys. `None` represents all keys.
+    /// Blocked commands may continue at these keys. `None` represents all keys.
     Ready(Option<Vec<ReadyKey>>),
-    /// Tracking clients must drop these durable keys.
+    /// Tracking clients must drop these keys.
     Changed(ChangedKeys),
     /// In a data group, follows the events of an entry that has changed keys, and precedes `Begin`. It has the replica's
     /// count of changes.
@@ -103,24 +103,18 @@ pub enum Event {
     Installed,
     /// The group's slots or owners have changed, or the service may not know them yet.
     Ownership(Box<Ownership>),
-    /// Follows `Ownership`. The log has invalidated these memory-class keys recently.
-    Marked(Vec<MarkedKey>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
-    /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. Run its scripts. The
-    /// leader proposes the transaction after the response.
+    /// Run the transaction's scripts. The leader proposes the transaction after the response.
     Prepare(TxnId, Txn),
-    /// Follows [`Input::Prepared`] for a transaction with scripts. No later borrow of the keyspace can overtake it.
+    /// Follows [`Input::Prepared`]. No later borrow of the keyspace can overtake it.
     Proposed(TxnId),
     /// A transaction has published these messages. Deliver them to this member's subscribers.
     Published(Vec<Publication>),
-    /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
-    RestoreLocks(u64, TxnId, Txn),
     /// A transaction has released its keys. Retry the requests that were rejected because of a locked key.
     Released,
-    /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held, and so
-    /// which branch to write. `None` means that nothing is written.
-    Conclude(TxnId, Option<bool>),
+    /// The transaction of a `Prepare` has ended before its response.
+    Abandon(TxnId),
 }
 
 /// What the store adds to the member's status, summed over the groups.
@@ -130,6 +124,14 @@ pub struct Report {
     pub prepared: u64,
     /// The votes since bootstrap.
     pub votes: u64,
+    /// The keys in this member's replicas.
+    pub keys: u64,
+    /// The memory of those keys and their values.
+    pub used_bytes: u64,
+    /// The keys that this member's replicas have removed after their deadline.
+    pub expired: u64,
+    /// The keys that this member's replicas have removed to make space.
+    pub evicted: u64,
     /// Keyspace hits on this member's replicas.
     pub hits: u64,
     /// Keyspace misses on this member's replicas.
@@ -144,11 +146,6 @@ pub struct Limits {
     /// The work budget of one turn. An operation or a read above it goes to another thread. By default there is no
     /// limit.
     pub turn_budget: Budget,
-    /// The class of each database in a new cluster. The first owner logs that choice, unless a transaction comes before
-    /// it and logs this value.
-    ///
-    /// By default all are durable. A transaction on a memory database waits for an owner, which only `service` has.
-    pub first_classes: Classes,
     /// The eviction policy of the groups that this member leads.
     pub policy: Policy,
     /// The memory limit until a write has stated one. 0 means no limit.
@@ -157,12 +154,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            turn_budget: Budget::UNLIMITED,
-            first_classes: Classes::ALL_DURABLE,
-            policy: Policy::default(),
-            maxmemory: 0,
-        }
+        Self { turn_budget: Budget::UNLIMITED, policy: Policy::default(), maxmemory: 0 }
     }
 }
 

@@ -1,9 +1,9 @@
-//! [`CacheStore`]: the durable class as a store of `triune-member`. There is one for each replica of a group.
+//! [`CacheStore`]: the cache as a store of `triune-member`. There is one for each replica of a group.
 //!
 //! The member calls the store with the entries of the log ([`Op`]) and with reads ([`Query`]). The store passes them to
 //! a [`Durable`], which has the rules, and notifies this member's Redis service of changes ([`Event`]). An entry passes
 //! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. The member periodically flushes the
-//! changed rows to disk. Values of the memory class are in neither rows nor digests.
+//! changed rows to disk.
 //!
 //! Each turn gives the store a [`Budget`] of work. An entry that needs more pauses, and continues in the next turn or
 //! as a job on another thread. A long read needs more than a whole budget. It is logged, and then runs as a job on the
@@ -14,7 +14,7 @@
 //! of another group, and the service retries it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
-//! service lock and evaluate the memory-class keys, and run the scripts.
+//! service run its scripts.
 //!
 //! | files | subject |
 //! |---|---|
@@ -57,10 +57,11 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
+use crate::Stats;
 use crate::model::partition::{Ownership, Routing};
 use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
-use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
+use crate::{Batch, Budget, DATABASES, End, Replies};
 use active_expiry::ActiveExpiry;
 use background::Background;
 use evictor::Evictor;
@@ -82,7 +83,7 @@ pub(crate) use size::ReplicaSizes;
 /// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
 
-/// One replica of a group's durable databases, as a store of a member. The memory class is in `service`.
+/// One replica of a group's keys, as a store of a member.
 #[derive(Debug)]
 pub struct CacheStore {
     group: GroupId,
@@ -110,10 +111,8 @@ pub struct CacheStore {
     background: Background,
     /// At the leader: holds operations back while Lua scripts have the keyspace.
     gate: Gate,
-    /// At the leader: the transactions whose memory-class keys the service has locked, or is about to.
+    /// At the leader: the transactions whose scripts the service runs.
     preparations: Preparations,
-    /// The class of each database in a new cluster, until the log has recorded that choice.
-    first_classes: Classes,
     turn_budget: Budget,
     /// What is left of `turn_budget` in this turn.
     budget: Budget,
@@ -129,13 +128,15 @@ pub struct CacheStore {
     work_max: u64,
     /// The limit `cache.invalidation_bytes_max`, for the member's status.
     mark_bytes_max: u64,
+    /// The limit `cache.fill_bytes_max`, for the member's status.
+    fill_bytes_max: u64,
     /// The highest estimate of a recent write, for the member's status.
     peak_work: u64,
     peak_forgotten_at: Nanos,
     /// Whether another thread has the keyspace. `durable` is an empty placeholder meanwhile.
     has_job: bool,
-    /// The size of the keyspace when it last went to another thread.
-    offloaded_size: KeyspaceSize,
+    /// The stats of the keyspace when it last went to another thread.
+    offloaded_stats: Stats,
     /// Identifies the writer of the running operation, if that client has `CLIENT TRACKING` on.
     tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
@@ -164,7 +165,7 @@ impl Engine for CacheStore {
     const PROPERTIES: Properties = Properties {
         // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
         scattered_tables: &[TABLE],
-        // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
+        // The leader of each group with slots relays pub/sub outside the log, so its service needs the lease.
         is_leased: true,
         ..Properties::new(&[TABLE, prepared::TABLE])
     };
@@ -212,7 +213,6 @@ impl Engine for CacheStore {
             background: Background::new(rows),
             gate: Gate::default(),
             preparations: Preparations::default(),
-            first_classes: limits.first_classes,
             turn_budget: limits.turn_budget,
             budget: limits.turn_budget,
             work: None,
@@ -221,10 +221,11 @@ impl Engine for CacheStore {
             seed: 0,
             work_max: u64::MAX,
             mark_bytes_max: limits::MARK_BYTES.default,
+            fill_bytes_max: limits::FILL_BYTES.default,
             peak_work: 0,
             peak_forgotten_at: Nanos::ZERO,
             has_job: false,
-            offloaded_size: KeyspaceSize::default(),
+            offloaded_stats: Stats::default(),
             tracker: None,
             rows: StoreBatch::default(),
             reads: VecDeque::new(),
@@ -250,7 +251,6 @@ impl Engine for CacheStore {
         if !succeeded && !matches!(op, Op::Txn(_)) {
             return Ok(Step::Done(CacheReply::Done));
         }
-        self.preparations.executed(origin.command, succeeded);
         self.active_expiry.applied(cx.now, &op);
         self.evictor.applied(&op);
         // Every replica applies the entry, but only the member whose client waits has a ticket, and needs replies.
@@ -331,7 +331,7 @@ impl Engine for CacheStore {
 
 impl Admission for CacheStore {
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
-        // The memory class needs this query, and does not depend on the corrupt data.
+        // A successor needs this query in a handover, which does not depend on the corrupt data.
         if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 }
@@ -369,7 +369,7 @@ impl Resumable for CacheStore {
         let step = self.advance(cx);
         // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
         if let Some(work) = self.work.take() {
-            self.offloaded_size = self.size();
+            self.offloaded_stats = self.stats();
             let durable = mem::take(&mut self.durable);
             let rows = mem::take(&mut self.rows);
             Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
@@ -481,6 +481,7 @@ impl Resources for CacheStore {
         self.work_max = limits.get(limits::WORK);
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
         self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
+        self.fill_bytes_max = limits.get(limits::FILL_BYTES);
         self.mark_bytes_max = limits.get(limits::MARK_BYTES);
         self.durable.set_mark_limits(limits::of_marks(limits));
     }
@@ -503,23 +504,19 @@ impl Diagnostics for CacheStore {
 
     fn report(&self, status: &mut Status) {
         status.reports.entry::<ReplicaSizes>().0.insert(self.group.0, self.size());
-        let stats = self.durable.stats();
+        let stats = self.stats();
         let report: &mut Report = status.reports.entry();
         self.prepared.report(report);
+        report.keys += self.size().keys;
+        report.used_bytes += stats.used_bytes;
+        report.expired += stats.expired;
+        report.evicted += stats.evicted;
         report.hits += stats.hits;
         report.misses += stats.misses;
         report.dropped_marks += stats.dropped_marks;
         status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
-        let keyspace = self.durable.keyspace();
-        // The service reports the limit itself, with the memory class. A placeholder keyspace does not know it.
-        if keyspace.fill_bytes() > 0 {
-            status.usage.record(
-                limits::FILL_BYTES.name,
-                keyspace.fill_bytes() as u64,
-                keyspace.fill_bytes_max() as u64,
-            );
-        }
+        status.usage.record(limits::FILL_BYTES.name, self.durable.keyspace().fill_bytes() as u64, self.fill_bytes_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }
@@ -569,9 +566,8 @@ impl CacheStore {
         if self.durable.change_count() != self.reported_changes {
             self.report_change_count(cx);
         }
-        // Slots, owners and classes change with an `Op::Step`. A transaction can change the classes too: in a new
-        // cluster, the first one records them if no owner has done so yet.
-        if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
+        // Slots and owners change only with an `Op::Step`.
+        if let Some(CacheReply::Step(_)) = answer {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();
@@ -605,8 +601,12 @@ impl CacheStore {
         }
     }
 
+    fn stats(&self) -> Stats {
+        if self.has_job { self.offloaded_stats } else { self.durable.stats() }
+    }
+
     fn size(&self) -> KeyspaceSize {
-        if self.has_job { self.offloaded_size } else { self.durable.stats().into() }
+        self.stats().into()
     }
 
     fn record_work(&mut self, now: Nanos, work: u64) {
@@ -621,11 +621,6 @@ impl CacheStore {
         if self.announced != *self.durable.ownership() {
             self.announced.clone_from(self.durable.ownership());
             cx.emit(Event::Ownership(Box::new(self.announced.clone())));
-            // A new owner, or one that gains slots, may not have received the previous owner's marks.
-            let marked = self.durable.keyspace().marked_memory_keys();
-            if !marked.is_empty() {
-                cx.emit(Event::Marked(marked));
-            }
         }
     }
 
@@ -697,7 +692,7 @@ impl CacheStore {
 pub fn rejection(error: TxnError) -> RequestError {
     match error {
         TxnError::OutOfMemory => RequestError::Exhausted(error.to_string().into()),
-        // The entry has no valid results from the leader for its memory-class keys. Nothing ran, so a retry is safe.
+        // The entry has no outcome of its scripts. Nothing ran, so a retry is safe.
         TxnError::NotEvaluated => RequestError::NoLeader,
         TxnError::OtherGroup => RetryReason::Moved.into(),
         TxnError::Stale => RetryReason::Stale.into(),

@@ -13,12 +13,12 @@ use triune_txn::global::Branch;
 
 use crate::model::partition::Step;
 use crate::store::txn::Txn;
-use crate::{Batch, Class, Eviction};
+use crate::{Batch, Eviction};
 
 /// A change to the cache that goes through the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Runs Redis commands on the durable databases.
+    /// Runs Redis commands.
     Batch(Batch),
     /// The cache's part of a transaction over several stores.
     Txn(Txn),
@@ -26,7 +26,7 @@ pub enum Op {
     Finish(Finish),
     /// Removes up to this many expired keys. The leader proposes it.
     Expire(u32),
-    /// Sets the eviction policy of the durable class and deletes keys. The leader proposes it.
+    /// Sets the eviction policy and deletes keys. The leader proposes it.
     Evict(Eviction),
     /// Changes slots or owners.
     Step(Step),
@@ -125,9 +125,8 @@ impl Operation for Op {
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
             // An import is urgent once the old group has released the slots. They are unavailable until it is complete.
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
-            // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
-            // full disk must not reject them.
-            Self::Step(Step::RegisterOwner(_) | Step::Reclassify(_)) => Weight::Essential,
+            // An owner needs its number before it serves pub/sub and scripts, which a full disk must not stop.
+            Self::Step(Step::RegisterOwner(_)) => Weight::Essential,
             // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,
@@ -140,11 +139,6 @@ impl Op {
     pub(super) fn loan(&self) -> Option<u64> {
         let Self::Batch(batch) = self else { return None };
         batch.read_set.as_ref().map(|read_set| read_set.loan)
-    }
-
-    /// Whether the owner must evaluate memory-class keys, or run scripts, before the operation is proposed.
-    pub(super) fn needs_evaluation(&self) -> bool {
-        matches!(self, Self::Txn(txn) if txn.uses(Class::Memory) || txn.scripts.is_some())
     }
 }
 

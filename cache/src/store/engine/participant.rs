@@ -140,7 +140,7 @@ impl SlotShares {
 
         // Each group gets its part of the memory limit.
         for (group, share) in &mut all.shares {
-            share.bytes_max = routing.durable_bytes_max(*group, share.bytes_max);
+            share.bytes_max = routing.bytes_max(*group, share.bytes_max);
         }
         Ok(all)
     }

@@ -6,8 +6,7 @@
 //!                                          └─ abort ───────────────────────────────────────────▶ released
 //! ```
 //! 1. At most one transaction locks a key. [`LockedKeys`] keeps everything else away from it.
-//! 2. The transactions are replicated, with the leader's results for memory-class keys. So any later leader can finish
-//!    them.
+//! 2. The transactions are replicated, so any later leader can finish them.
 //!
 //! Recovery finishes a transaction whose coordinator is late.
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::Stats;
 
-/// Some keys, over all databases of one class.
+/// Some keys, over all databases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 pub struct KeyspaceSize {
     /// Includes expired keys that are not removed yet.

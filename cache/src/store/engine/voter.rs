@@ -15,7 +15,6 @@ use super::job::Work;
 use super::op::Finish;
 use super::prepared::{Prepared, Uncollected};
 use super::{CacheReply, CacheStore, Event, Op, rejection};
-use crate::Class;
 use crate::model::partition;
 use crate::store::durable::{ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Txn, TxnError};
@@ -48,7 +47,7 @@ impl CacheStore {
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
         match self.durable.check(txn, Branch::Failure.is_success(), now_ms) {
-            // The owner does not evaluate a transaction that hits a key lock and is not allowed to wait.
+            // The scripts could not run. After `Locked`, the coordinator's next vote may wait for the keys.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
             Err(TxnError::Stale) => Err(RetryReason::Stale.into()),
@@ -67,9 +66,7 @@ impl CacheStore {
         }
 
         // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
-        self.durable.expire_before_vote(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
-        // The service's locks must now stay until the outcome, too.
-        self.preparations.voted(origin.command, id);
+        self.durable.expire_before_vote(txn.keys(), Stamp { now_ms, seed: origin.seed });
 
         let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms);
         Vote { serial, compares_hold, vetoes }
@@ -92,9 +89,6 @@ impl CacheStore {
         self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
         self.lock_queue.released(cx.now, self.durable.locked_keys());
         self.notify_locks_released(cx);
-        if let Some(locks_id) = self.preparations.finished(id) {
-            cx.emit(Event::Conclude(locks_id, succeeded));
-        }
 
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
         // If recovery commits first, the coordinator's commit will find no transaction. Its client still wants the

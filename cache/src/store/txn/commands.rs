@@ -1,14 +1,14 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
 //!
-//! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the durable steps of a
+//! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the steps of a
 //! branch into a [`Batch`] of commands, and reads their results from its replies.
 
 use bytes::Bytes;
 use triune_transport::GroupId;
 
 use super::{Step, StepResult, Txn, TxnError};
-use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::{Command, slices};
+use crate::model::databases::DATABASES;
 use crate::model::error::Error;
 use crate::model::number::parse_int;
 use crate::model::partition::SlotMap;
@@ -19,9 +19,7 @@ use crate::store::durable::Batch;
 impl Step {
     /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
     ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL`, `UNLINK` and
-    /// `INVALIDATE`. In a branch with a durable command, a [read](Self::get) of a durable key that is not a string is
-    /// not an error, and has no value.
+    /// In a branch with a command, a [read](Self::get) of a key that is not a string is not an error, and has no value.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
@@ -29,10 +27,7 @@ impl Step {
         let command = Command::resolve(&slices(args))?;
         if !command.is_data() {
             let name = command.name;
-            return Err(format!(
-                "UNSUPPORTED '{name}' cannot be part of a transaction across stores, classes or groups"
-            )
-            .into());
+            return Err(format!("UNSUPPORTED '{name}' cannot be part of a transaction across stores or groups").into());
         }
         // Redis checks this only when it runs the command. After a split, the complete pairs would be stored.
         if command.name == "mset" && args.len().is_multiple_of(2) {
@@ -46,7 +41,7 @@ impl Step {
 
     /// Like [`Self::command`], but the command can also be a script or `PUBLISH`.
     ///
-    /// A script needs a durable database and [`Txn::allow_scripts`]. `PUBLISH` takes any database, and its reply is
+    /// A script needs [`Txn::allow_scripts`]. `PUBLISH` takes any database, and its reply is
     /// empty.
     ///
     /// # Errors
@@ -166,14 +161,6 @@ impl Step {
         self.args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"))
     }
 
-    /// Returns the keys of an `INVALIDATE`, and none for any other step.
-    pub(super) fn invalidated_keys(&self) -> &[Bytes] {
-        match self.args.as_slice() {
-            [name, keys @ ..] if name.eq_ignore_ascii_case(b"invalidate") => keys,
-            _ => &[],
-        }
-    }
-
     /// Returns the command and its arguments, or `None` unless the step is a command.
     pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
         let args = self.is_command().then(|| slices(&self.args))?;
@@ -182,14 +169,6 @@ impl Step {
 }
 
 impl Command {
-    /// Whether the command can be a step in this database.
-    pub(crate) fn fits_transaction(&self, db: u8, classes: Classes) -> bool {
-        match classes.of(db) {
-            Class::Memory => matches!(self.name, "get" | "set" | "del" | "unlink" | "invalidate"),
-            Class::Durable => self.name != "flushall" || !classes.has(Class::Memory),
-        }
-    }
-
     /// Whether the request can use keys that it does not name.
     pub(crate) fn reaches_any_key(&self, args: &[&[u8]]) -> bool {
         self.spans_slots() || self.option_with_key_pattern(args).is_some()
@@ -215,9 +194,6 @@ impl Txn {
         }
         for step in self.all_steps().filter(|step| !step.is_publish()) {
             let Some((command, args)) = step.request() else { continue };
-            if !command.fits_transaction(step.db as u8, self.classes()) {
-                return Err(TxnError::MemoryCommand);
-            }
             if !has_all_slots && command.reaches_any_key(&args) {
                 return Err(TxnError::SpansGroups);
             }
@@ -225,10 +201,10 @@ impl Txn {
         Ok(())
     }
 
-    /// If a branch has a durable command, returns its durable steps as the body of a `MULTI`, and the position in it
+    /// If a branch has a command, returns its steps as the body of a `MULTI`, and the position in it
     /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
     pub(super) fn batch(&self, succeeded: bool) -> Option<(Batch, Vec<usize>)> {
-        let steps = || self.steps(succeeded, Class::Durable).map(|(_, step)| step);
+        let steps = || self.steps(succeeded).map(|(_, step)| step);
         steps().any(Step::is_command).then(|| self.batch_of(steps()))
     }
 

@@ -1,18 +1,18 @@
 //! What every replica does with a transaction: it compares, checks the branch, and runs it.
 //!
-//! The store calls `compares_hold`, `check` and then `resume_commit`. A replica runs only the steps on durable
-//! databases. The leader has put the results for the memory class into the entry.
+//! The store calls `compares_hold`, `check` and then `resume_commit`.
 //!
-//! If a branch has scripts, the leader has run its durable steps, and a replica replays only their writes.
+//! If a branch has scripts, the leader has run its steps, and a replica replays only their writes.
 //!
 //! All rejections come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
 
 use bytes::Bytes;
 
-use super::preview::{Memory, Part};
+use super::Step;
+use super::{Compare, Watched, database};
 use super::{StepResult, Txn, TxnError};
-use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
+use crate::model::databases::DATABASES;
 use crate::model::publication::Publication;
 use crate::store::durable::{BatchExecution, Budget, Durable, KEY, Replies, ReplyPolicy, Stamp, removal_cost};
 
@@ -23,14 +23,13 @@ pub struct Commit {
     succeeded: bool,
     stamp: Stamp,
     replies_wanted: bool,
-    has_begun: bool,
-    /// The durable steps as a batch. `None` if the branch has no command.
+    /// The steps as a batch. `None` if the branch has no command.
     commands: Option<Commands>,
-    /// The results of the durable steps, if the branch has no commands.
+    /// The results of the steps, if the branch has no commands.
     results: Vec<StepResult>,
 }
 
-/// The durable steps of a branch that has Redis commands.
+/// The steps of a branch that has Redis commands.
 #[derive(Debug)]
 struct Commands {
     execution: BatchExecution,
@@ -42,7 +41,7 @@ struct Commands {
 impl Commit {
     /// Prepares to run a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
-    /// With [`ReplyPolicy::Discard`], durable commands that only read are skipped, and no step has a result.
+    /// With [`ReplyPolicy::Discard`], commands that only read are skipped, and no step has a result.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
         let batch = match txn.script_outcome(succeeded) {
             Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
@@ -57,7 +56,6 @@ impl Commit {
             succeeded,
             stamp,
             replies_wanted: reply_policy == ReplyPolicy::Collect,
-            has_begun: false,
             commands,
             results: Vec::new(),
         }
@@ -79,41 +77,40 @@ impl Commit {
         if !replies_wanted {
             return Vec::new();
         }
-        let durable = match commands {
+        let on_keys = match commands {
             Some(Commands { execution, positions }) => {
                 let replies = match txn.script_outcome(succeeded) {
                     Some(outcome) => outcome.replies.clone(),
                     None => replies_at(execution.into_replies(), &positions),
                 };
-                let steps = txn.steps(succeeded, Class::Durable).zip(replies);
+                let steps = txn.steps(succeeded).zip(replies);
                 steps.map(|((_, step), reply)| step.result(reply)).collect()
             }
             None => results,
         };
 
-        // Merge the results of the two classes into the order of the steps.
-        let mut durable = durable.into_iter();
-        let mut memory = txn.memory_results(succeeded).unwrap_or_default().iter().cloned();
-        let mut merged = Vec::with_capacity(txn.branch(succeeded).len());
-        for step in txn.branch(succeeded) {
-            let result = match txn.in_class(step.db, Class::Memory) {
-                _ if step.is_publish() => None,
-                Some(_) => memory.next(),
-                None => durable.next(),
-            };
-            merged.push(result.unwrap_or_default());
-        }
-        merged
+        // `PUBLISH` has an empty result.
+        let mut on_keys = on_keys.into_iter();
+        let result = |step: &Step| if step.is_publish() { None } else { on_keys.next() };
+        txn.branch(succeeded).iter().map(result).map(Option::unwrap_or_default).collect()
     }
 }
 
 impl Durable {
-    /// Evaluates the compares and the watches of both classes.
+    /// Evaluates the compares and the watches.
     pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
-        // A watch counts only if this group gave its version. `None` says that no leader's term is involved.
+        let keyspace = self.keyspace();
         let group = self.ownership().layout.home().0;
-        txn.memory.as_ref().is_none_or(|memory| memory.succeeded)
-            && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), group, None)
+        // `check` rejects a database that does not exist.
+        let holds = |compare: &Compare| {
+            database(compare.db).is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, now_ms)))
+        };
+        // A version from another group means nothing here.
+        let is_unchanged = |watch: &Watched| {
+            database(watch.db)
+                .is_none_or(|db| watch.group == group && keyspace.version(db, &watch.key, now_ms) == watch.version)
+        };
+        txn.compares.iter().all(holds) && txn.watches.iter().all(is_unchanged)
     }
 
     /// Checks whether a branch can run, without running it.
@@ -123,11 +120,6 @@ impl Durable {
     pub fn check(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), TxnError> {
         if txn.databases().any(|db| db >= DATABASES.into()) {
             return Err(TxnError::NoSuchDatabase);
-        }
-        // A database may have changed its class since the leader evaluated the transaction.
-        let is_outdated = |now: Classes| txn.databases().any(|db| txn.in_class(db, now.of(db as u8)).is_none());
-        if self.classes().is_some_and(is_outdated) {
-            return Err(TxnError::NotEvaluated);
         }
 
         let keyspace = self.keyspace();
@@ -153,18 +145,16 @@ impl Durable {
             if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max {
                 return Err(TxnError::TooMuchWork);
             }
-        } else if is_full || txn.steps(succeeded, Class::Durable).any(|(_, step)| step.reads) {
-            // Only the memory limit and a read can make such steps fail.
-            let memory = if is_full { Memory::Full } else { Memory::Available };
-            Part { txn, class: Class::Durable, now_ms }.preview(keyspace, succeeded, memory)?;
+        } else if is_full && txn.steps(succeeded).any(|(_, step)| step.adds_data()) {
+            return Err(TxnError::OutOfMemory);
+        } else if txn.steps(succeeded).any(|(_, step)| step.reads) {
+            // Besides the memory limit, only a read can make plain steps fail.
+            txn.preview(keyspace, succeeded, now_ms)?;
         }
-
-        // The leader must have logged one result for each step of the memory class.
-        let is_evaluated = txn.memory_results(succeeded)?.len() == txn.steps(succeeded, Class::Memory).count();
-        if is_evaluated { Ok(()) } else { Err(TxnError::NotEvaluated) }
+        Ok(())
     }
 
-    /// Checks a branch, writes its durable keys, and returns a result for each of its steps.
+    /// Checks a branch, writes its keys, and returns a result for each of its steps.
     ///
     /// # Errors
     /// Exactly when [`Self::check`] fails.
@@ -176,20 +166,11 @@ impl Durable {
         Ok(commit.finish())
     }
 
-    /// Writes the durable keys of a checked branch. Returns false at the first work that the budget does not cover.
+    /// Writes the keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, succeeded, stamp, replies_wanted, has_begun, commands, results } = commit;
+        let Commit { txn, succeeded, stamp, replies_wanted, commands, results } = commit;
         self.advance(*stamp);
-        // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
-        self.choose_classes(txn.memory_databases);
-        if !*has_begun {
-            if !budget.spend(|| marking_cost(txn, *succeeded)) {
-                return false;
-            }
-            *has_begun = true;
-            self.mark_memory_keys(txn, *succeeded, *stamp);
-        }
 
         if let Some(Commands { execution, .. }) = commands {
             return self.resume(execution, budget);
@@ -197,36 +178,18 @@ impl Durable {
         if !budget.spend(|| self.replacement_cost(txn)) {
             return false;
         }
-        let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
         if *replies_wanted {
-            // `check` has applied the memory limit, and the branch can no longer be rejected.
-            *results =
-                part.preview(self.keyspace(), *succeeded, Memory::Available).expect("the branch was checked").results;
+            *results = txn.preview(self.keyspace(), *succeeded, stamp.now_ms).expect("the branch was checked");
         }
-        part.write(self.advance(*stamp), *succeeded, &[]);
+        txn.write(self.advance(*stamp), *succeeded, stamp.now_ms);
         true
-    }
-
-    /// Records the invalidations of the memory class, so that they outlive its owner.
-    fn mark_memory_keys(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) {
-        let keyspace = self.advance(stamp);
-        for (db, step) in txn.steps(succeeded, Class::Memory) {
-            for key in step.invalidated_keys() {
-                keyspace.mark_invalidated(db, key, stamp.now_ms);
-            }
-        }
     }
 
     /// Estimates the removal of the values that the steps may replace.
     fn replacement_cost(&self, txn: &Txn) -> u64 {
-        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
+        let stored = txn.keys().map(|(db, key)| self.keyspace().stored(db, key));
         stored.map(|entry| entry.map_or(KEY, removal_cost)).sum()
     }
-}
-
-/// Estimates [`Durable::mark_memory_keys`].
-fn marking_cost(txn: &Txn, succeeded: bool) -> u64 {
-    txn.steps(succeeded, Class::Memory).map(|(_, step)| KEY * step.invalidated_keys().len() as u64).sum()
 }
 
 /// Picks the replies at these positions.

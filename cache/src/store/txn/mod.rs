@@ -2,17 +2,12 @@
 //!
 //! As in etcd, a transaction's compares select its success or its failure branch. Each branch is a list of steps.
 //!
-//! Every member evaluates durable keys when it applies the entry. For the memory class, the leader evaluates both
-//! branches beforehand and logs the results:
-//!
-//! ```text
-//! leader:        lock the keys ─ Keyspace::evaluate ─▶ log                ┌▶ Keyspace::commit ─ unlock the keys
-//! every member:                  Durable::compares_hold ─ check ─ commit ─┘
-//! ```
+//! Every member evaluates the transaction when it applies the entry, with `Durable::compares_hold`, `check` and
+//! `resume_commit`.
 //!
 //! Wherever a function takes `succeeded`, true selects the success branch and false the failure branch.
 //!
-//! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
+//! A step can be a Redis command. Those of a branch run like the body of a `MULTI`.
 //! `scripts.rs` has Lua and `PUBLISH`.
 
 mod commands;
@@ -24,14 +19,13 @@ use bytes::Bytes;
 use triune_transport::GroupId;
 
 pub use self::commit::Commit;
-use self::preview::{Memory, Part};
 pub use self::scripts::Scripts;
 pub(crate) use self::scripts::SpeculativeResult;
 use crate::model::acl::{Denial, Rules};
-use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
+use crate::model::databases::DATABASES;
 use crate::model::error::Error;
-use crate::model::keyspace::{Entry, Freshness, Keyspace};
+use crate::model::keyspace::{Entry, Freshness};
 
 /// Identifies a transaction. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +37,7 @@ impl TxnId {
         Self((group.0 as u64) << 48 | number)
     }
 
-    /// The group whose owner has the keys.
+    /// The group whose owner runs the scripts.
     pub(crate) const fn group(self) -> GroupId {
         GroupId((self.0 >> 48) as u32)
     }
@@ -61,12 +55,9 @@ pub struct Txn {
     /// The steps to take otherwise.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<Step>,
-    /// The memory limit of the durable class, or 0 for none. Each group logs its own part of it.
+    /// The memory limit, or 0 for none. Each group logs its own part of it.
     #[prost(uint64, tag = "4")]
     pub bytes_max: u64,
-    /// The leader's results. Required if a key is in the memory class.
-    #[prost(message, optional, tag = "5")]
-    pub memory: Option<Evaluation>,
     /// Whether the replies to [commands](Step::command) use RESP3.
     #[prost(bool, tag = "6")]
     pub resp3: bool,
@@ -76,9 +67,6 @@ pub struct Txn {
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "8")]
     pub tracker: Option<u64>,
-    /// The classes that the leader knew, as one bit for each memory database. [`Self::with_classes`] sets it.
-    #[prost(uint32, optional, tag = "14")]
-    pub memory_databases: Option<u32>,
     /// Set if other groups have keys of the transaction too. The entry then only locks these keys and votes.
     #[prost(message, optional, tag = "15")]
     pub prepare: Option<Prepare>,
@@ -153,9 +141,6 @@ pub struct Watched {
     /// The group that gave the version.
     #[prost(uint32, tag = "4")]
     pub group: u32,
-    /// The term of the owner that gave it. `None` in the durable class.
-    #[prost(uint64, optional, tag = "5")]
-    pub epoch: Option<u64>,
 }
 
 /// A `GET`, `SET` or `DEL` of one key, or a Redis command.
@@ -193,39 +178,6 @@ pub struct StepResult {
     pub reply: Bytes,
 }
 
-/// What the compares and both branches yield for the keys of the memory class.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Evaluation {
-    /// Whether the compares and watches of the memory class hold.
-    #[prost(bool, tag = "1")]
-    succeeded: bool,
-    #[prost(message, required, tag = "2")]
-    success: Preview,
-    #[prost(message, required, tag = "3")]
-    failure: Preview,
-}
-
-/// What one branch would return, or why it cannot run.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-struct Preview {
-    #[prost(message, repeated, tag = "1")]
-    results: Vec<StepResult>,
-    #[prost(enumeration = "TxnError", optional, tag = "2")]
-    error: Option<i32>,
-    /// The outcome of each command that is a `SET`.
-    #[prost(message, repeated, tag = "3")]
-    sets: Vec<SetOutcome>,
-}
-
-/// The result of a `SET`'s options: whether its condition holds, and the key's new deadline.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-struct SetOutcome {
-    #[prost(bool, tag = "1")]
-    is_stored: bool,
-    #[prost(uint64, optional, tag = "2")]
-    deadline: Option<u64>,
-}
-
 /// Why a branch cannot run. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, prost::Enumeration)]
 #[non_exhaustive]
@@ -240,20 +192,14 @@ pub enum TxnError {
     #[error("{}", Error::OOM)]
     OutOfMemory = 2,
     /// Use Redis commands for values of this size.
-    #[error("a transaction can read at most 1 MiB from the cache's memory databases and 32 MiB from durable ones")]
+    #[error("a transaction can read at most 32 MiB from the cache")]
     TooLarge = 3,
     /// Retry.
-    #[error("the leader could not evaluate the cache keys; try again")]
+    #[error("the leader could not run the scripts; try again")]
     NotEvaluated = 4,
     /// Find the key's group, then retry.
     #[error("the slot of a cache key is in another group")]
     OtherGroup = 8,
-    /// Use another command, or a durable database.
-    #[error(
-        "a transaction across stores, classes or groups allows only GET, SET, DEL, UNLINK and INVALIDATE in the \
-         databases that --cache-memory-databases names"
-    )]
-    MemoryCommand = 20,
     /// Split the transaction, or raise the limit.
     #[error("the transaction would block the log for too long and was not run; split it, or raise --cache-work-max")]
     TooMuchWork = 21,
@@ -282,21 +228,9 @@ impl Txn {
         Self { compares, success, failure, revision: crate::Batch::REVISION, ..Self::default() }
     }
 
-    /// Records the classes that the leader knows, and its revision. The transaction fails if one of its keys has
-    /// another class by then.
-    #[must_use]
-    pub fn with_classes(self, classes: Classes) -> Self {
-        Self { memory_databases: classes.to_field(), revision: crate::Batch::REVISION, ..self }
-    }
-
-    /// Iterates over the keys of one class in the compares, the watches and both branches. A key may repeat.
-    pub fn keys(&self, class: Class) -> impl Iterator<Item = (u8, &Bytes)> {
-        self.all_keys().filter_map(move |(db, key)| Some((self.in_class(db, class)?, key)))
-    }
-
-    /// Whether a compare, a watch or a step is in this class. Unlike [`Self::keys`], it sees commands without keys.
-    pub(crate) fn uses(&self, class: Class) -> bool {
-        self.databases().any(|db| self.in_class(db, class).is_some())
+    /// Iterates over the keys in the compares, the watches and both branches, each with its database. A key may repeat.
+    pub fn keys(&self) -> impl Iterator<Item = (u8, &Bytes)> {
+        self.all_keys().filter_map(|(db, key)| Some((database(db)?, key)))
     }
 
     /// Returns the first key for which the rules forbid a watch, a command, or the `GET`, `SET` or `DEL` that a compare
@@ -308,7 +242,7 @@ impl Txn {
             .or_else(|| self.all_steps().find_map(|step| step.denied_key(rules)))
     }
 
-    /// Iterates over the keys of both classes, without their databases. A key may repeat.
+    /// Iterates over the keys without their databases. A key may repeat.
     pub(crate) fn key_names(&self) -> impl Iterator<Item = &Bytes> {
         self.all_keys().map(|(_, key)| key)
     }
@@ -327,15 +261,6 @@ impl Txn {
     /// Whether no branch can change a key. Scripts count as writes, because they have not run yet.
     pub(crate) fn only_reads(&self) -> bool {
         self.scripts.is_none() && self.all_steps().all(Step::only_reads)
-    }
-
-    /// The memory-class keys that `WATCH` and `GET` examine. Those that are bound to the key-value store (`cache.bind`)
-    /// must be loaded from it first.
-    pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
-        let reads = self.all_steps().filter(|step| step.request().is_some_and(|(command, _)| !command.is_write()));
-        let reads = reads.flat_map(|step| step.keys().map(|key| (step.db, key)));
-        let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
-        watched.chain(reads).filter_map(|(db, key)| Some((self.in_class(db, Class::Memory)?, key)))
     }
 
     fn all_steps(&self) -> impl Iterator<Item = &Step> {
@@ -359,38 +284,20 @@ impl Txn {
         if self.is_from_source { Freshness::Current } else { Freshness::Unknown }
     }
 
-    fn classes(&self) -> Classes {
-        Classes::from_field(self.memory_databases)
-    }
-
-    /// Returns the database if it exists and has this class.
-    fn in_class(&self, db: u32, class: Class) -> Option<u8> {
-        u8::try_from(db).ok().filter(|&db| db < DATABASES && self.classes().of(db) == class)
-    }
-
     fn branch(&self, succeeded: bool) -> &[Step] {
         if succeeded { &self.success } else { &self.failure }
     }
 
-    /// Iterates over the steps of a branch that are in one class, each with its database. `PUBLISH` is in none.
-    fn steps(&self, succeeded: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> + Clone {
+    /// Iterates over the steps of a branch except `PUBLISH`, each with its database.
+    fn steps(&self, succeeded: bool) -> impl Iterator<Item = (u8, &Step)> + Clone {
         let on_keys = self.branch(succeeded).iter().filter(|step| !step.is_publish());
-        on_keys.filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
+        on_keys.filter_map(|step| Some((database(step.db)?, step)))
     }
+}
 
-    fn memory_preview(&self, succeeded: bool) -> Option<&Preview> {
-        self.memory.as_ref().map(|memory| if succeeded { &memory.success } else { &memory.failure })
-    }
-
-    /// Returns the results that the leader has logged for the memory-class steps of a branch.
-    fn memory_results(&self, succeeded: bool) -> Result<&[StepResult], TxnError> {
-        match self.memory_preview(succeeded) {
-            Some(preview) if preview.error.is_some() => Err(preview.error()),
-            Some(preview) => Ok(&preview.results),
-            None if self.uses(Class::Memory) => Err(TxnError::NotEvaluated),
-            None => Ok(&[]),
-        }
-    }
+/// Returns the database with this number, if there is one.
+fn database(number: u32) -> Option<u8> {
+    u8::try_from(number).ok().filter(|db| *db < DATABASES)
 }
 
 impl Compare {
@@ -472,25 +379,5 @@ impl Step {
 
     fn deadline(&self, now_ms: u64) -> Option<u64> {
         self.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms).min(i64::MAX as u64))
-    }
-}
-
-impl Keyspace {
-    /// Evaluates the memory-class keys of `txn`. No command may use them until the transaction is decided.
-    ///
-    /// `group` and `epoch` identify the owner of this keyspace. A watch from another owner fails.
-    pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
-        let part = Part { txn, class: Class::Memory, now_ms };
-        let rejected = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
-        let memory = if self.is_full() { Memory::Full } else { Memory::Available };
-        let preview = |succeeded| part.preview(self, succeeded, memory).unwrap_or_else(rejected);
-        let succeeded = part.compares_hold(self, group.0, Some(epoch));
-        Evaluation { succeeded, success: preview(true), failure: preview(false) }
-    }
-
-    /// Writes the memory-class keys of the branch that was taken. `txn` must carry its [evaluation](Txn::memory).
-    pub fn commit(&mut self, txn: &Txn, succeeded: bool, now_ms: u64) {
-        let sets = txn.memory_preview(succeeded).map_or(&[][..], |preview| &preview.sets);
-        Part { txn, class: Class::Memory, now_ms }.write(self, succeeded, sets);
     }
 }

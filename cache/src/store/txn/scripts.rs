@@ -1,6 +1,6 @@
 //! Lua scripts among the steps of a transaction, and the messages that a transaction publishes.
 //!
-//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its durable steps
+//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its steps
 //! speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry then has the [`ScriptOutcome`],
 //! and the replicas replay its writes in place of these steps.
 //!
@@ -20,7 +20,7 @@ use prost::Message;
 
 use super::{Step, Txn, TxnError};
 use crate::model::acl::{PackedRules, Rules};
-use crate::model::classes::{Class, DATABASES};
+use crate::model::databases::DATABASES;
 use crate::model::publication::Publication;
 use crate::store::durable::{Batch, Durable};
 
@@ -47,13 +47,13 @@ pub struct Scripts {
     pub(crate) loan: u64,
 }
 
-/// What the durable steps of the success branch have done in the leader's speculation.
+/// What the steps of the success branch have done in the leader's speculation.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ScriptOutcome {
     /// The write commands, and the version of each key that was used.
     #[prost(message, required, tag = "1")]
     pub(super) writes: Batch,
-    /// The reply to each durable step.
+    /// The reply to each step.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(super) replies: Vec<Bytes>,
     /// The messages of the scripts and of the other steps, in order.
@@ -95,7 +95,7 @@ impl Txn {
         let (batch, _) = self.batch_of(self.speculative_steps());
         // The memory limit applies to the outcome. If a script hit it, a transient memory shortage would count as a
         // script failure.
-        Batch { bytes_max: 0, tracker: self.tracker, memory_databases: self.memory_databases, ..batch }
+        Batch { bytes_max: 0, tracker: self.tracker, ..batch }
     }
 
     /// Records the leader's speculation, and drops what only the speculation needed.
@@ -119,7 +119,7 @@ impl Txn {
         self.scripts.as_ref().filter(|scripts| scripts.outcome.is_some()).map(|scripts| scripts.loan)
     }
 
-    /// The outcome that replaces a branch's durable steps, if it has scripts.
+    /// The outcome that replaces a branch's steps, if it has scripts.
     pub(super) fn script_outcome(&self, succeeded: bool) -> Option<&ScriptOutcome> {
         self.scripts.as_ref().filter(|_| succeeded)?.outcome.as_ref()
     }
@@ -154,9 +154,9 @@ impl Txn {
         }
     }
 
-    /// The durable steps of the success branch. Its `PUBLISH` steps join them, so that all messages keep their order.
+    /// The steps of the success branch. Its `PUBLISH` steps join the others, so that all messages keep their order.
     fn speculative_steps(&self) -> impl Iterator<Item = &Step> + Clone {
-        self.success.iter().filter(|step| step.is_publish() || self.in_class(step.db, Class::Durable).is_some())
+        self.success.iter().filter(|step| step.is_publish() || step.db < DATABASES.into())
     }
 
     fn outcome_of(&self, SpeculativeResult { writes, replies, publications }: SpeculativeResult<'_>) -> ScriptOutcome {
@@ -174,7 +174,7 @@ impl Txn {
         outcome
     }
 
-    /// Picks the reply of each durable step from those of the speculation, or returns the error of an unattended
+    /// Picks the reply of each step from those of the speculation, or returns the error of an unattended
     /// script.
     fn replies_of_steps(&self, all_replies: &[&[u8]]) -> Result<Vec<Bytes>, String> {
         let is_unattended = self.scripts.as_ref().is_some_and(|scripts| scripts.is_unattended);
@@ -220,7 +220,7 @@ impl Durable {
         let ScriptOutcome { writes, failure, .. } = scripts.outcome.as_ref().ok_or(missing)?;
         // Only an outcome that was too large lacks the versions.
         if let Some(read_set) = &writes.read_set {
-            if !writes.belongs_to(self.keyspace()) {
+            if !writes.belongs_to(self.keyspace().share.slots.as_ref()) {
                 return Err(TxnError::OtherGroup);
             }
             // A vote removes the keys that have expired by its own time, so the scripts must not have seen one of them.

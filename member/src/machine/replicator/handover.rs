@@ -56,7 +56,7 @@ impl Replicator {
         }
     }
 
-    /// Ends the handover of term `epoch`. `to` is the member that has accepted the data, if any has.
+    /// Ends the handover of term `epoch`. `to` is the member that is ready to lead, if any is.
     pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
         let Some(slot) = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch) else { return };
         let Some((id, op)) = slot.handover.take() else { return };
@@ -70,7 +70,7 @@ impl Replicator {
         let is_own_successor = to.is_some();
         match op {
             AdminOp::Transfer { .. } => {
-                tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
+                tracing::debug!(%group, "keeping the leadership, because no member is ready to take it");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
             // The store serves no more in this term, so the term must end even if the change no longer ends it.
@@ -78,7 +78,7 @@ impl Replicator {
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
                 self.admin(turn, group, UNTRACKED, AdminOp::Transfer { to: None });
             }
-            // No member accepted the data, so the change would go ahead without a transfer. But the handover may have
+            // No member is ready, so the change would go ahead without a transfer. But the handover may have
             // taken seconds, and a member that the change makes a voter can be gone by now. So it must still be the
             // next step.
             AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {

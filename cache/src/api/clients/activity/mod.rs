@@ -76,12 +76,6 @@ impl Clients {
         self.activity.batches.end(conn, began_at, self.router.time.now, bytes);
     }
 
-    /// Whether even short string commands must be recorded individually.
-    #[inline]
-    pub(super) fn records_each_command(&self) -> bool {
-        !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.router.settings.tuning.slowlog_threshold_us)
-    }
-
     /// Counts a command. Unless it was rejected, it also goes to the slow log, the latency monitor and `MONITOR`.
     pub(crate) fn record(&mut self, conn: &Connection, completed: CompletedCommand<'_>) {
         let CompletedCommand { command, args, error, duration, in_multi } = completed;
@@ -210,6 +204,3 @@ fn redacted<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item =
     };
     args.iter().enumerate().map(move |(at, arg)| if at < shown { *arg } else { b"(redacted)" })
 }
-
-/// With a `slowlog-log-slower-than` below this, even quick commands are timed individually.
-const QUICK_US: i64 = 1000;

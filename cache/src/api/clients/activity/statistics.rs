@@ -19,8 +19,6 @@ use crate::model::error::ErrorCode;
 pub(crate) struct Statistics {
     /// The stats of each command, sorted by the address of its row in the command table.
     rows: Vec<(&'static Command, Box<Row>)>,
-    /// Calls whose duration is not known yet. Each command is listed once.
-    untimed: Vec<(&'static Command, u64)>,
     /// The number of error replies, by their first word.
     errors: BTreeMap<String, u64>,
     pub(crate) error_replies: u64,
@@ -37,27 +35,6 @@ pub(super) struct Row {
 }
 
 impl Statistics {
-    /// Counts a successful call without its duration. [`Self::share_time`] must follow.
-    #[inline]
-    pub(crate) fn count_untimed(&mut self, command: &'static Command) {
-        match self.untimed.iter_mut().find(|(listed, _)| ptr::eq(*listed, command)) {
-            Some((_, calls)) => *calls += 1,
-            None => self.untimed.push((command, 1)),
-        }
-    }
-
-    pub(crate) fn has_untimed(&self) -> bool {
-        !self.untimed.is_empty()
-    }
-
-    /// Divides `time` evenly among the untimed calls, and adds them to their rows.
-    pub(crate) fn share_time(&mut self, time: Nanos) {
-        let all: u64 = self.untimed.iter().map(|(_, calls)| calls).sum();
-        while let Some((command, calls)) = self.untimed.pop() {
-            self.row(command).add(calls, Nanos(time.0 / all));
-        }
-    }
-
     /// Counts a call that has its reply. Returns false if the error means that the command did not run.
     pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {

@@ -1,5 +1,4 @@
-//! Commands and transactions that the cache cannot commit alone, because they concern another store, both classes or
-//! several groups.
+//! Commands and transactions that the cache cannot commit alone, because they concern another store or several groups.
 //!
 //! They are emitted as one [`Effect::Commit`], and complete like a batch from the log. The application parses the
 //! foreign commands: `KV.*`, `MQ.*`, `SOURCE.WAIT`, and `TXN.*` except `TXN.EXEC`. The cache knows only their rows in
@@ -11,14 +10,15 @@ use crate::api::clients::Clients;
 use crate::api::clients::calls::accepted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, Stop};
+use crate::api::clients::route::Route;
 use crate::api::clients::route::group_of_keys;
 use crate::api::clients::scripts::has_denied_script;
 use crate::leader::owner::Effect;
 use crate::messages::{CommitRequest, FIRST_GROUP, Reply, Status};
 use crate::model::command::slices;
 use crate::model::partition::SlotMap;
-use crate::store::txn::{TxnError, Watched};
-use crate::{Batch, Class, Classes, Command, Protocol, encode_request};
+use crate::store::txn::Watched;
+use crate::{Batch, Command, Protocol, encode_request};
 
 impl Clients {
     /// Runs a command outside `MULTI`. It leaves the connection's watches alone.
@@ -42,7 +42,7 @@ impl Clients {
         commands: Vec<(u8, Vec<Bytes>)>,
         watches: Vec<Watched>,
     ) -> Result<Reply, Stop> {
-        if let Some(reply) = conn.pending.reply(Class::Durable) {
+        if let Some(reply) = conn.pending.reply(Route::Log) {
             let reply = accepted(reply)?;
             if has_denied_script(&reply) {
                 conn.pending.denied = Some(AccessDenied::Unauthorized);
@@ -96,12 +96,7 @@ pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.
-pub(super) fn unsupported_reason(command: &Command, db: u8, classes: Classes) -> Option<String> {
-    if command.is_foreign() {
-        return None;
-    }
-    if !command.is_data() && !command.runs_script() {
-        return Some(format!("a transaction across stores, classes or groups cannot contain '{}'", command.name));
-    }
-    (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))
+pub(super) fn unsupported_reason(command: &Command) -> Option<String> {
+    let is_supported = command.is_foreign() || command.is_data() || command.runs_script();
+    (!is_supported).then(|| format!("a transaction across stores or groups cannot contain '{}'", command.name))
 }

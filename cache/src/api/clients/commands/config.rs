@@ -11,13 +11,13 @@ use triune_transport::GroupId;
 use super::{SYNTAX, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
-use crate::api::clients::parameters::{DURABLE_POLICY, PARAMETERS, Parameter};
+use crate::api::clients::parameters::{PARAMETERS, POLICY, Parameter};
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
 use crate::leader::owner::Effect;
 use crate::leader::router::Router;
 use crate::messages::{ConfigUpdate, Settings, ToClients, ToOwner};
-use crate::model::error::{LOADING, printable};
+use crate::model::error::printable;
 
 /// The values from `CONFIG SET`, by the parameter's canonical name.
 #[derive(Debug, Default)]
@@ -44,8 +44,8 @@ impl ConfigOverrides {
 
     /// Passes an assigned eviction policy to this member's replica of the group, which evicts while it leads.
     pub(crate) fn configure_store(&self, router: &mut Router, group: GroupId) {
-        if self.0.contains_key(DURABLE_POLICY.name()) {
-            router.effects.push(Effect::DurablePolicy(group));
+        if self.0.contains_key(POLICY.name()) {
+            router.effects.push(Effect::Policy(group));
         }
     }
 
@@ -93,7 +93,6 @@ impl Clients {
         // The handler runs again after each owner's response, and must not assign twice. `await_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if conn.multi.is_some() || !conn.pending.withholds_output {
-            self.await_classes(conn, operands)?;
             for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
                 let next = self.config_overrides.0.get(name).map_or(0, |last| last.version.saturating_add(1));
                 self.on_config_update(ConfigUpdate {
@@ -111,17 +110,6 @@ impl Clients {
         conn.reply().ok();
         Ok(())
     }
-
-    /// Delays a `CONFIG SET` that depends on the selected database's class, until this member knows the classes.
-    /// Otherwise a policy that is meant for a memory database could evict durable keys.
-    fn await_classes(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        let mut parameters = operands.iter().step_by(2).filter_map(|name| Parameter::find(name));
-        if !self.router.awaits_first_owner() || !parameters.any(Parameter::depends_on_class) {
-            return Ok(());
-        }
-        // Handlers cannot wait inside a transaction.
-        if conn.multi.is_some() { Err(LOADING.into()) } else { self.require_leader(conn) }
-    }
 }
 
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.
@@ -138,7 +126,7 @@ fn validate(
         let failed =
             |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
-        let parameter = Parameter::find(name).ok_or_else(unknown)?.resolve(conn);
+        let parameter = Parameter::find(name).ok_or_else(unknown)?;
         // Setting a fixed parameter to the value that it has is not an error.
         if value != parameter.get(&candidate, conn) {
             parameter.set(&mut candidate, &value).map_err(|reason| failed(&reason))?;

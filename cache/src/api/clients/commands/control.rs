@@ -1,6 +1,4 @@
 //! `CLIENT PAUSE`, `UNBLOCK` and `REPLY`: whether a client of this member waits, and whether it gets replies.
-//!
-//! A blocked command waits either on this member, or at the owner of its memory-class key.
 
 use triune_transport::Nanos;
 
@@ -8,7 +6,7 @@ use super::{SYNTAX, integer, keyword};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::{Connection, ReplyMode};
 use crate::api::clients::progress::{Blocking, Progress, Stop};
-use crate::messages::{ConnectionId, Reply, ToOwner};
+use crate::messages::{ConnectionId, Reply};
 use crate::{Command, Protocol, parse_int};
 
 /// An active `CLIENT PAUSE`.
@@ -82,9 +80,6 @@ impl Clients {
             // An attempt that is in flight must end first. If it finds nothing, the command is dispatched again and
             // gets the reply in `unblocked`.
             match other.progress {
-                Progress::AtOwner(sent) => {
-                    clients.router.send_to_owner(other.pending.group, ToOwner::Cancel(sent.call))
-                }
                 Progress::InLog(_) => blocking.signalled = true,
                 _ => clients.retry_call(other),
             }

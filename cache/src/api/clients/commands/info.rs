@@ -1,6 +1,6 @@
 //! `INFO` and `MEMORY`. Stats about keys cover the cluster, and stats about clients cover this member.
 //!
-//! The durable stats of group 0 come from this member's replica. All others are requested from each group's owner.
+//! The stats of group 0 come from this member's replica. All others are requested from each group's owner.
 
 use std::cell::LazyCell;
 use std::fmt::Display;
@@ -8,11 +8,12 @@ use std::fmt::Display;
 use triune_transport::Nanos;
 
 use super::{REDIS_VERSION, integer_field};
+use crate::DATABASES;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::messages::{Action, DurableRequest, FIRST_GROUP, Kind, Mode, Reply, Usage};
-use crate::{Batch, Class, DATABASES};
+use crate::api::clients::route::Route;
+use crate::messages::{DurableRequest, FIRST_GROUP, Kind, Mode, Usage};
 
 /// What `INFO` remembers between its calls.
 #[derive(Debug, Default)]
@@ -20,9 +21,8 @@ pub(crate) struct ServerStats {
     started: Nanos,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
     reset_totals: [u64; 10],
-    /// The last known stats of the two classes.
-    memory_usage: Usage,
-    durable_usage: Usage,
+    /// The last known stats of the keys.
+    usage: Usage,
     /// The highest `used_memory` at a tick or an `INFO`.
     peak_bytes: u64,
     /// The time and the count of commands at which the current second began.
@@ -35,8 +35,7 @@ impl ServerStats {
         Self { started, rate_base: (started, 0), ..Self::default() }
     }
 
-    /// Updates the peak of memory and the rate of commands. `own_bytes` is this member's memory without the durable
-    /// class.
+    /// Updates the peak of memory and the rate of commands. `own_bytes` is this member's memory without the keys.
     pub(crate) fn sample(&mut self, now: Nanos, commands: u64, own_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(own_bytes);
         let (since, before) = self.rate_base;
@@ -44,11 +43,6 @@ impl ServerStats {
             self.commands_per_s = (commands - before) * 1000 / elapsed_ms;
             self.rate_base = (now, commands);
         }
-    }
-
-    /// The sum of a counter over both classes.
-    fn total(&self, stat: impl Fn(&Usage) -> u64) -> u64 {
-        stat(&self.memory_usage).saturating_add(stat(&self.durable_usage))
     }
 }
 
@@ -70,9 +64,8 @@ impl Clients {
     /// Runs the subcommands of `MEMORY` that have no key.
     pub(super) fn describe_memory(&mut self, conn: &mut Connection, subcommand: &str) -> Result<(), Stop> {
         self.refresh_usage(conn)?;
-        let memory = self.stats.memory_usage.used_bytes;
-        let durable = self.stats.durable_usage.used_bytes;
-        let keys = self.stats.total(|usage| usage.keys.iter().sum());
+        let dataset = self.stats.usage.used_bytes;
+        let keys: u64 = self.stats.usage.keys.iter().sum();
         let total = self.used_memory();
         let out = &mut conn.reply();
         match subcommand {
@@ -83,8 +76,8 @@ impl Clients {
                     ("clients.normal", self.client_bytes),
                     ("cluster.links", self.router.link_bytes),
                     ("keys.count", keys),
-                    ("keys.bytes-per-key", (memory + durable) / keys.max(1)),
-                    ("dataset.bytes", memory + durable),
+                    ("keys.bytes-per-key", dataset / keys.max(1)),
+                    ("dataset.bytes", dataset),
                 ];
                 out.map(fields.len());
                 for (name, value) in fields {
@@ -92,9 +85,8 @@ impl Clients {
                 }
             }
             "doctor" => {
-                let [memory, durable, limit] = [memory, durable, self.router.settings.maxmemory].map(megabytes);
-                let text =
-                    format!("Memory databases use {memory}, and durable ones {durable}. maxmemory is {limit}.\n");
+                let [dataset, limit] = [dataset, self.router.settings.maxmemory].map(megabytes);
+                let text = format!("The keys use {dataset}. maxmemory is {limit}.\n");
                 out.verbatim(text.as_bytes());
             }
             // Redis gives these two replies with any allocator but jemalloc.
@@ -120,11 +112,11 @@ impl Clients {
             ("total_net_input_bytes", self.counters.input_bytes),
             ("total_net_output_bytes", self.counters.output_bytes),
             ("rejected_connections", self.rejected_connections),
-            ("expired_keys", self.stats.total(|usage| usage.expired)),
-            ("evicted_keys", self.stats.total(|usage| usage.evicted)),
+            ("expired_keys", self.stats.usage.expired),
+            ("evicted_keys", self.stats.usage.evicted),
             ("evicted_clients", self.counters.evicted_clients),
-            ("keyspace_hits", self.stats.total(|usage| usage.hits)),
-            ("keyspace_misses", self.stats.total(|usage| usage.misses)),
+            ("keyspace_hits", self.stats.usage.hits),
+            ("keyspace_misses", self.stats.usage.misses),
         ]
     }
 
@@ -134,7 +126,7 @@ impl Clients {
     }
 
     fn used_memory(&self) -> u64 {
-        self.stats.total(|usage| usage.used_bytes) + self.client_bytes + self.router.link_bytes
+        self.stats.usage.used_bytes + self.client_bytes + self.router.link_bytes
     }
 
     /// Requests the stats of all groups. Clients need `INFO` to connect, so the last known stats stay if that fails.
@@ -148,15 +140,15 @@ impl Clients {
         let mut groups = self.router.groups_shown(conn.client.mode);
         groups.retain(|group| !self.lost_groups.contains(group));
 
-        let durable = self.call_each(conn, Class::Durable, groups.clone(), |clients, conn| {
-            clients.call_log(conn, DurableRequest::Stats)
-        });
-        update_usage(&mut self.stats.durable_usage, durable)?;
-
-        let memory = self.call_each(conn, Class::Memory, groups, |clients, conn| {
-            clients.call_owner(conn, Action::Usage, Batch::default())
-        });
-        update_usage(&mut self.stats.memory_usage, memory)
+        match self.call_each(conn, Route::Log, groups, |clients, conn| clients.call_log(conn, DurableRequest::Stats)) {
+            Ok(replies) => {
+                let parts = replies.into_iter().filter_map(|reply| Some(*reply.usage?));
+                self.stats.usage = parts.reduce(Usage::plus).unwrap_or_default();
+                Ok(())
+            }
+            Err(Stop::Wait) => Err(Stop::Wait),
+            Err(Stop::Error(_)) => Ok(()),
+        }
     }
 
     /// The lines of one section of `INFO`.
@@ -188,7 +180,7 @@ impl Clients {
             "Memory" => lines(&[
                 ("used_memory", &self.used_memory()),
                 ("used_memory_human", &megabytes(self.used_memory())),
-                ("used_memory_dataset", &self.stats.total(|usage| usage.used_bytes)),
+                ("used_memory_dataset", &self.stats.usage.used_bytes),
                 ("used_memory_rss", &process.resident_bytes),
                 ("used_memory_peak", &self.stats.peak_bytes),
                 ("used_memory_peak_human", &megabytes(self.stats.peak_bytes)),
@@ -201,19 +193,17 @@ impl Clients {
                 ("mem_clients_normal", &self.client_bytes),
                 ("mem_cluster_links", &self.router.link_bytes),
                 ("lazyfree_pending_objects", &0),
-                ("triune_used_memory_limited", &self.memory_usage().total()),
-                ("triune_used_memory_durable", &self.stats.durable_usage.used_bytes),
                 ("number_of_cached_scripts", &self.scripts.sources.count()),
                 ("maxmemory", &self.router.settings.maxmemory),
                 ("maxmemory_human", &megabytes(self.router.settings.maxmemory)),
-                ("maxmemory_policy", &self.router.settings.policy_of(conn.class())),
+                ("maxmemory_policy", &self.router.settings.policy),
             ]),
             "Persistence" => lines(&[
                 ("loading", &0),
-                // Every durable write is saved before its reply.
+                // Every write is saved before its reply.
                 ("rdb_changes_since_last_save", &0),
                 ("rdb_last_save_time", &(self.router.time.wall_time_ms() / 1000)),
-                ("aof_enabled", &u8::from(conn.class() == Class::Durable)),
+                ("aof_enabled", &1),
             ]),
             "CPU" => {
                 let [system, user] = [process.system, process.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));
@@ -239,7 +229,7 @@ impl Clients {
                 ("role", if self.router.is_replica(conn.client.mode) { &"slave" } else { &"master" }),
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
-                ("triune_owner", &u8::from(self.router.owners().next().is_some())),
+                ("triune_leader", &u8::from(self.router.owners().next().is_some())),
                 ("triune_term", &self.router.by_group[FIRST_GROUP].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
@@ -248,22 +238,9 @@ impl Clients {
     }
 
     fn database_line(&self, db: usize) -> Option<String> {
-        let keys = self.stats.total(|usage| usage.keys.get(db).copied().unwrap_or(0));
-        let expires = self.stats.total(|usage| usage.expires.get(db).copied().unwrap_or(0));
+        let keys = self.stats.usage.keys.get(db).copied().unwrap_or(0);
+        let expires = self.stats.usage.expires.get(db).copied().unwrap_or(0);
         (keys > 0).then(|| format!("db{db}:keys={keys},expires={expires},avg_ttl=0\r\n"))
-    }
-}
-
-/// Replaces `usage` with the sum of the groups' replies. An error leaves it as it is.
-fn update_usage(usage: &mut Usage, result: Result<Vec<Reply>, Stop>) -> Result<(), Stop> {
-    match result {
-        Ok(replies) => {
-            let parts = replies.into_iter().filter_map(|reply| Some(*reply.usage?));
-            *usage = parts.reduce(Usage::plus).unwrap_or_default();
-            Ok(())
-        }
-        Err(Stop::Wait) => Err(Stop::Wait),
-        Err(Stop::Error(_)) => Ok(()),
     }
 }
 

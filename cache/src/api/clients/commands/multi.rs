@@ -1,15 +1,14 @@
 //! `MULTI`, `EXEC` and `WATCH`, and `TXN.EXEC`, which is a whole transaction in one command.
 //!
 //! `exec` returns `Stop::Wait` for each request that it sends, and runs again from the start when the reply has
-//! arrived. `pending.has_run()` is true once a part has its reply. `unknown_writes` lists earlier attempts whose owner
-//! lost its term before it responded.
+//! arrived. `pending.has_run()` is true once a part has its reply, and `pending.in_doubt` if an earlier attempt may have
+//! run.
 //!
-//! If the keys of a transaction belong to one class and group, its data commands run there as one batch. Otherwise, or
-//! if it has a command of another store, they go to the application: see `commit.rs`. What concerns the other class
-//! (`PUBLISH` together with durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection
-//! commands run last, while the replies are put in order.
+//! If the keys of a transaction belong to one group, its data commands run there as one batch. Otherwise, or if it has
+//! a command of another store, they go to the application: see `commit.rs`. `PUBLISH` follows once they have succeeded.
+//! Connection commands run last, while the replies are put in order.
 //!
-//! Pipelined transactions on durable keys usually do not come here: see `transactions.rs`.
+//! Pipelined transactions usually do not come here: see `transactions.rs`.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -24,21 +23,22 @@ use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
-use crate::messages::{Action, DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
+use crate::messages::{DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
 use crate::model::error::DISCARDED;
 use crate::model::partition::SlotMap;
 use crate::model::slot::has_several_slots;
 use crate::store::txn::Watched;
-use crate::{Batch, Class, Command, Flags, Watch, encode_request, slot};
+use crate::{Batch, Command, Flags, Watch, encode_request, slot};
 
-/// A transaction divided by class.
+/// A transaction divided by route.
+#[derive(Default)]
 struct Plan {
-    memory: Part,
-    durable: Part,
+    log: Part,
+    pubsub: Part,
     /// For each queued command, its batch and its position there. `None` if it runs at this member, or is denied.
-    positions: Vec<Option<(Class, usize)>>,
+    positions: Vec<Option<(Route, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
     /// The groups of all keys. An error represents a command whose keys are in several.
@@ -47,7 +47,7 @@ struct Plan {
     has_foreign: bool,
 }
 
-/// The batch of one class.
+/// The batch of one route.
 #[derive(Default)]
 struct Part {
     /// The requests in RESP, with a `SELECT` wherever the database changes.
@@ -57,7 +57,6 @@ struct Part {
     /// The database after the last request.
     db: u8,
     watches: Vec<Watch>,
-    has_keys: bool,
     writes: bool,
     has_scripts: bool,
     /// Whether a command is unfit for a log entry that is shared with other connections.
@@ -115,7 +114,6 @@ impl Clients {
             return Err("ERR WATCH inside MULTI is not allowed".into());
         }
         let db = conn.db;
-        let class = conn.class();
         let mut keys_of = BTreeMap::<GroupId, Vec<Bytes>>::new();
         for key in keys {
             keys_of.entry(self.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
@@ -123,20 +121,14 @@ impl Clients {
 
         // If slots move while a reply is in flight, the keys are regrouped and read again.
         conn.pending.gathered.generation = Some(self.router.layout.generation());
-        let replies = self.call_each(conn, class, keys_of.keys().copied(), |clients, conn| {
+        let replies = self.call_each(conn, Route::Log, keys_of.keys().copied(), |clients, conn| {
             let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
-            if class == Class::Durable {
-                return clients.call_log(conn, DurableRequest::Versions(db, keys));
-            }
-            let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
-            clients.call_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
+            clients.call_log(conn, DurableRequest::Versions(db, keys))
         })?;
 
         for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
-            let epoch = conn.pending.gathered.epochs.get(&group).copied().filter(|_| class == Class::Memory);
-            conn.watch_epoch = conn.watch_epoch.or(epoch);
             conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
-            let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
+            let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0 };
             conn.watches.extend(keys.into_iter().zip(reply.versions).map(watch));
         }
         conn.reply().ok();
@@ -232,7 +224,7 @@ impl Clients {
 
     /// Runs the part that has the keys, and then the rest.
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
-        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
+        self.redirect(conn, common(plan.slots.iter().copied())?, plan.log.writes || plan.pubsub.writes)?;
         let has_run = conn.pending.has_run();
         // Once a part has run, the transaction keeps its path, even if a slot migration would now produce another plan.
         let is_commit = if has_run { conn.pending.is_commit() } else { plan.needs_commit() };
@@ -245,39 +237,33 @@ impl Clients {
         conn.pending.group = plan.group().unwrap_or(FIRST_GROUP);
         if !has_run && has_invalid_watch(&self.router.layout.map, conn) {
             // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
-            if conn.unknown_writes.calls.is_empty() {
-                conn.reply().null_array()
-            } else {
+            if conn.pending.in_doubt {
                 self.close_in_doubt(conn)
+            } else {
+                conn.reply().null_array()
             }
             return Ok(());
         }
 
-        let (first, second) =
-            if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
+        // The failure of the first part discards the transaction.
+        let first = if plan.log.is_empty() { Route::PubSub } else { Route::Log };
         self.run_part(conn, first, plan.part(first)).map_err(discarded)?;
-        if plan.part(first).reply.status() == Status::WatchFailed {
+        if plan.log.reply.status() == Status::WatchFailed {
             conn.reply().null_array();
             return Ok(());
         }
-        self.finish_multi(conn, plan, second)
+        self.finish_multi(conn, plan)
     }
 
     /// Sends the data commands, the scripts and the commands of other stores to the application.
     fn run_commit(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        // A member that has just started does not know the classes yet, and would reject commands by the wrong ones.
-        if self.router.awaits_first_owner() && !conn.pending.has_run() {
-            conn.pending.group = FIRST_GROUP;
-            self.require_leader(conn).map_err(discarded)?;
-        }
-
         let Some(multi) = &conn.multi else { return Ok(()) };
         let map = &self.router.layout.map;
         let (mut plan, commands) = Plan::for_commit(map, conn, multi);
         if !conn.pending.has_run() {
             // An owner may have run the transaction as a batch before its slots moved. The application would run it
             // again.
-            if !conn.unknown_writes.calls.is_empty() {
+            if conn.pending.in_doubt {
                 self.close_in_doubt(conn);
                 return Ok(());
             }
@@ -293,38 +279,37 @@ impl Clients {
                 conn.reply().null_array();
                 return Ok(());
             }
-            for (db, args) in &commands {
+            for (_, args) in &commands {
                 let args = slices(args);
                 let command = Command::resolve(&args)?;
                 if crosses_groups(map, command, &args) {
                     return Err(CROSS_SLOT.into());
                 }
-                if let Some(reason) = unsupported_reason(command, *db, conn.classes) {
+                if let Some(reason) = unsupported_reason(command) {
                     return Err(discarded(reason.into()));
                 }
             }
         }
 
-        plan.durable.reply = self.call_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
-        if plan.durable.reply.status() == Status::WatchFailed {
+        plan.log.reply = self.call_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+        if plan.log.reply.status() == Status::WatchFailed {
             conn.reply().null_array();
             return Ok(());
         }
-        // The commit has checked the watches. They are dropped now, because the publications go to an owner as another
-        // job. That owner would fail the job if the watches were set in another term.
+        // The commit has checked the watches, and must keep its result if their slots move before the publications end.
         conn.unwatch();
         conn.pending.group = plan.group().unwrap_or(FIRST_GROUP);
-        self.finish_multi(conn, plan, Class::Memory)
+        self.finish_multi(conn, plan)
     }
 
-    /// Runs the part of the `second` class and the connection commands, and writes all replies.
-    fn finish_multi(&mut self, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
+    /// Runs the publications and the connection commands, and writes all replies.
+    fn finish_multi(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
         // The first part has run, so a failure now is reported for each command that it leaves without a reply.
-        let late_error = match self.run_part(conn, second, plan.part(second)) {
+        let late_error = match self.run_part(conn, Route::PubSub, &mut plan.pubsub) {
             Err(Stop::Wait) => return Err(Stop::Wait),
             Err(Stop::Error(text)) => text,
             // The part has run, so a reply can be missing only if the owner does not know the command.
-            Ok(()) => b"UNSUPPORTED the owner of the cache does not support this command".to_vec(),
+            Ok(()) => b"UNSUPPORTED the leader of the cache does not support this command".to_vec(),
         };
 
         // `multi` stays set, which tells the handlers that they must not wait.
@@ -340,7 +325,7 @@ impl Clients {
             }
             let start = conn.output.len();
             let args = &slices(args);
-            match position.map(|(class, index)| plan.part(class).reply.part(index)) {
+            match position.map(|(route, index)| plan.part(route).reply.part(index)) {
                 // The outer `Option` says whether the command was in a batch, and the inner one whether it got a reply.
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
@@ -368,23 +353,23 @@ impl Clients {
         Ok(())
     }
 
-    /// Sends the batch of one class, unless it is empty, and stores its reply in `part`.
-    fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
-        if part.count > 0 || part.has_keys {
-            conn.pending.may_share = class == Class::Durable && self.may_share_transaction(conn, part);
-            let db = conn.any_database(class).into();
-            let watches = mem::take(&mut part.watches);
-            let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
-            part.reply = if part.has_scripts {
-                self.call_scripts(conn, class, batch)?
-            } else {
-                self.call_batch(conn, class, batch, part.writes)?
-            };
+    /// Sends the batch of one route, unless it is empty, and stores its reply in `part`.
+    fn run_part(&mut self, conn: &mut Connection, route: Route, part: &mut Part) -> Result<(), Stop> {
+        if part.is_empty() {
+            return Ok(());
         }
+        conn.pending.may_share = route == Route::Log && self.may_share_transaction(conn, part);
+        let watches = mem::take(&mut part.watches);
+        let batch = Batch { db: 0, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+        part.reply = match route {
+            Route::PubSub => self.call_pubsub(conn, batch, part.writes)?,
+            _ if part.has_scripts => self.call_scripts(conn, batch)?,
+            _ => self.call_batch(conn, batch, part.writes)?,
+        };
         Ok(())
     }
 
-    /// Whether a durable transaction may be a section of a log entry that other connections use too.
+    /// Whether a transaction may be a section of a log entry that other connections use too.
     fn may_share_transaction(&self, conn: &Connection, part: &Part) -> bool {
         let is_small = part.commands.len() + conn.watched_key_bytes <= BATCH_BYTES_MAX;
         // A batch names one tracker, as the author of all its changes.
@@ -398,25 +383,17 @@ fn is_never_queued(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
 }
 
-/// Whether a watched key has changed its class or its group. Its versions are then not comparable.
+/// Whether a watched key has changed its group. Its versions are then not comparable.
 fn has_invalid_watch(map: &SlotMap, conn: &Connection) -> bool {
-    conn.has_invalid_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
+    conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
 }
 
 impl Plan {
-    fn empty(conn: &Connection) -> Self {
-        let [memory, durable] =
-            [Class::Memory, Class::Durable].map(|class| Part { db: conn.any_database(class), ..Part::default() });
-        Self { memory, durable, positions: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
-    }
-
-    /// Divides the watches and the queued commands by class.
+    /// Divides the watches and the queued commands by route.
     fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
-        let mut plan = Self::empty(conn);
+        let mut plan = Self::default();
         for watch in &conn.watches {
-            let part = plan.part(conn.classes.of(watch.db as u8));
-            part.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
-            part.has_keys = true;
+            plan.log.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
             plan.groups.push(Ok(map.group_of(slot(&watch.key))));
         }
 
@@ -438,48 +415,35 @@ impl Plan {
             if let Some(group) = group_of_keys(map, command, &args).transpose() {
                 plan.groups.push(group);
             }
-            let position = match Route::of(command, db, conn) {
-                Route::Here => None,
-                Route::To(class) => {
-                    let uses_database = command.is_data() || (command.is_scripting() && !command.changes_functions());
-                    if uses_database {
-                        plan.part(class).select(db);
-                    }
-                    Some((class, plan.part(class).push(command, &args)))
-                }
-                Route::Both => {
-                    // `FLUSHALL` runs in both classes. The class of the selected database has the keys, and runs first.
-                    // The client gets the reply of the other class, because that part can still fail afterwards.
-                    let other = if conn.classes.of(db) == Class::Memory { Class::Durable } else { Class::Memory };
-                    plan.part(conn.classes.of(db)).select(db);
-                    plan.part(conn.classes.of(db)).push(command, &args);
-                    Some((other, plan.part(other).push(command, &args)))
-                }
-            };
+            let route = Route::of(command, mode);
+            if command.is_data() || (command.is_scripting() && !command.changes_functions()) {
+                plan.log.select(db);
+            }
+            let position = (route != Route::Here).then(|| (route, plan.part(route).push(command, &args)));
             plan.positions.push(position);
         }
         plan
     }
 
-    /// Returns the commands for the application, each with its database. Its reply replaces the durable part's.
+    /// Returns the commands for the application, each with its database. Its reply replaces that of the part for the log.
     fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
-        let mut plan = Self::empty(conn);
+        let mut plan = Self::default();
         let mut commands = Vec::new();
         let mut db = conn.db;
         for (command, stored) in &multi.commands {
             let args = slices(stored);
             db = selected(conn, command, &args).unwrap_or(db);
-            let position = match Route::of(command, db, conn) {
+            let position = match Route::of(command, conn.client.mode) {
                 Route::Here if !command.is_foreign() => None,
                 _ if command.group() == "pubsub" => {
                     if let Some(group) = group_of_keys(map, command, &args).transpose() {
                         plan.groups.push(group);
                     }
-                    Some((Class::Memory, plan.memory.push(command, &args)))
+                    Some((Route::PubSub, plan.pubsub.push(command, &args)))
                 }
                 _ => {
                     commands.push((db, stored.clone()));
-                    Some((Class::Durable, commands.len() - 1))
+                    Some((Route::Log, commands.len() - 1))
                 }
             };
             plan.positions.push(position);
@@ -489,8 +453,7 @@ impl Plan {
 
     /// Whether the transaction is too wide for one batch, and must go to the application.
     fn needs_commit(&self) -> bool {
-        let spans_classes = self.memory.has_keys && self.durable.has_keys;
-        self.has_foreign || spans_classes || self.group().is_err()
+        self.has_foreign || self.group().is_err()
     }
 
     /// The one group of all keys, or an error if there are several.
@@ -498,15 +461,18 @@ impl Plan {
         common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST_GROUP))
     }
 
-    fn part(&mut self, class: Class) -> &mut Part {
-        if class == Class::Memory { &mut self.memory } else { &mut self.durable }
+    fn part(&mut self, route: Route) -> &mut Part {
+        if route == Route::PubSub { &mut self.pubsub } else { &mut self.log }
     }
 }
 
 impl Part {
+    fn is_empty(&self) -> bool {
+        self.count == 0 && self.watches.is_empty()
+    }
+
     /// Prepares for a command on the keys of `db`.
     fn select(&mut self, db: u8) {
-        self.has_keys = true;
         if self.db != db {
             self.db = db;
             encode_request(&[b"select", db.to_string().as_bytes()], &mut self.commands);
@@ -532,8 +498,8 @@ fn needs_one_group(conn: &Connection, commands: &[(&'static Command, Vec<Bytes>)
         if command.name == "select" {
             db = selected(conn, command, &slices(args)).unwrap_or(db);
         }
-        let is_committed = Route::of(command, db, conn) != Route::Here && command.group() != "pubsub";
-        is_committed && unsupported_reason(command, db, conn.classes).is_some()
+        let is_committed = Route::of(command, conn.client.mode) != Route::Here && command.group() != "pubsub";
+        is_committed && unsupported_reason(command).is_some()
     });
     let keys = commands.iter().flat_map(|(command, args)| Vec::from_iter(command.keys(&slices(args))));
     has_unsupported && has_several_slots(keys.chain(conn.watches.iter().map(|watch| &*watch.key)))

@@ -12,7 +12,7 @@ use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::messages::{Flow, Mode};
 use crate::model::acl::DEFAULT_USER;
 use crate::model::error::printable;
-use crate::{Class, Protocol, parse_int};
+use crate::{Protocol, parse_int};
 
 impl Clients {
     pub(super) fn session_command(
@@ -46,19 +46,15 @@ impl Clients {
                 conn.reply().int(0);
             }
             ("waitaof", [local, replicas, timeout_ms]) => {
-                let wants_disk = integer(local)? != 0;
-                let is_durable = conn.class() == Class::Durable;
+                integer(local)?;
                 integer(replicas)?;
                 integer(timeout_ms)?;
-                if wants_disk && !is_durable {
-                    return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
-                }
                 let mut out = conn.reply();
                 out.array(2);
-                out.int(is_durable.into());
+                out.int(1);
                 out.int(0);
             }
-            // Every durable write is saved before its reply.
+            // Every write is saved before its reply.
             ("lastsave", _) => conn.reply().int((self.router.time.wall_time_ms() / 1000).cast_signed()),
             ("module", _) => conn.reply().array(0),
             ("reset", _) => {

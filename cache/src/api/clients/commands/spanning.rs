@@ -9,11 +9,11 @@ use triune_transport::GroupId;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::api::clients::route::CROSS_SLOT;
+use crate::api::clients::route::{CROSS_SLOT, Route};
 use crate::messages::Reply;
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
-use crate::{Batch, Class, Command, encode_request};
+use crate::{Batch, Command, encode_request};
 
 impl Clients {
     /// Runs a command in each group that the port exposes, and merges the replies.
@@ -32,7 +32,7 @@ impl Clients {
             _ => {}
         }
 
-        let replies = self.call_groups(conn, &groups, conn.db, args)?;
+        let replies = self.call_groups(conn, &groups, args)?;
         let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
         let total = parts().filter_map(|(number, _)| number).sum::<u64>() as usize;
         let mut out = conn.reply();
@@ -53,15 +53,6 @@ impl Clients {
         Ok(())
     }
 
-    /// `FLUSHALL` in both classes. The durable class goes first, because only it can fail.
-    pub(crate) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-        for class in [Class::Durable, Class::Memory] {
-            self.call_groups(conn, &self.router.layout.map.groups(), conn.any_database(class), args)?;
-        }
-        conn.reply().ok();
-        Ok(())
-    }
-
     /// `SCAN` over several groups. A cursor has the map's generation, a group's position in the map, and 32 bits for that group. The scan
     /// starts over when slots have moved, which repeats keys but misses none.
     fn scan_groups(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
@@ -78,7 +69,7 @@ impl Clients {
 
         let inner = current.map_or(0, |_| cursor as u32).to_string();
         let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
-        for reply in self.call_groups(conn, &[*group], conn.db, &args)? {
+        for reply in self.call_groups(conn, &[*group], &args)? {
             // The reply's third line is the group's cursor, and the rest is the array of keys.
             let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
             let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
@@ -97,7 +88,7 @@ impl Clients {
     /// works with a `LIMIT` too: a slot that is among the first of all slots is among the first of its own group.
     fn slot_stats(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
         let query = SlotQuery::parse(args)?;
-        let replies = self.call_groups(conn, groups, conn.db, args)?;
+        let replies = self.call_groups(conn, groups, args)?;
         let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
         let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
         let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));
@@ -106,22 +97,15 @@ impl Clients {
     }
 
     /// Sends one command to each of `groups` in turn, and returns their replies. Stops at the first error.
-    fn call_groups(
-        &mut self,
-        conn: &mut Connection,
-        groups: &[GroupId],
-        db: u8,
-        args: &[&[u8]],
-    ) -> Result<Vec<Reply>, Stop> {
+    fn call_groups(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<Vec<Reply>, Stop> {
         let writes = Command::resolve(args)?.is_write();
         let mut commands = Vec::new();
         encode_request(args, &mut commands);
-        let batch = Batch { db: db.into(), ..conn.batch(commands) };
-        let class = conn.classes.of(db);
+        let batch = conn.batch(commands);
         conn.pending.gathered.generation = Some(self.router.layout.generation());
-        self.call_each(conn, class, groups.iter().copied(), |clients, conn| {
+        self.call_each(conn, Route::Log, groups.iter().copied(), |clients, conn| {
             let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
-            let reply = clients.call_batch(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
+            let reply = clients.call_batch(conn, Batch { slots_digest, ..batch.clone() }, writes)?;
             // This group has run the write. If a later group is unavailable, an error would wrongly say that nothing
             // has happened. The flag makes the command wait longer, and then close the connection.
             conn.pending.in_doubt |= writes;

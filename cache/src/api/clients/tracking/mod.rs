@@ -1,14 +1,14 @@
 //! Client-side caching: a member notifies its connections when keys that they have read change.
 //!
 //! ```text
-//! each owner ── Changes, over the link ──┐
+//! a data group's owner ─ Changes ────────┐
 //!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
 //! this member's replica of group 0 ──────┘
 //! ```
 //! A [`Tracker`] is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of
 //! entries in the table.
 //!
-//! A member with trackers subscribes to the names of all changed keys. It sees the durable keys of group 0 when it
+//! A member with trackers subscribes to the names of all changed keys. It sees the keys of group 0 when it
 //! applies that log, and the owners send it all others. Owners and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
@@ -31,7 +31,7 @@ use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
 use crate::messages::{Changes, ConnectionId, FIRST_GROUP, ToOwner, TrackerId, for_each_command};
-use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
+use crate::{Batch, ChangedKeys, Command, Flags, Protocol, Writer};
 
 /// The trackers of this member, and what they have read.
 #[derive(Debug, Default)]
@@ -52,8 +52,6 @@ struct Tracker {
     /// Whether `CLIENT CACHING` applies to the next command.
     caching: bool,
     is_redirect_broken: bool,
-    /// Whether the client has read a key of the memory class. Only then does a new owner make it drop its cache.
-    has_read_memory_class: bool,
     in_flight: Option<InFlight>,
 }
 
@@ -79,14 +77,7 @@ enum Invalidation {
 
 impl Tracker {
     fn new(conn: ConnectionId) -> Self {
-        Self {
-            conn,
-            options: Options::default(),
-            caching: false,
-            is_redirect_broken: false,
-            has_read_memory_class: false,
-            in_flight: None,
-        }
+        Self { conn, options: Options::default(), caching: false, is_redirect_broken: false, in_flight: None }
     }
 }
 
@@ -134,7 +125,6 @@ impl Tracking {
             }
             ControlFlow::<()>::Continue(())
         });
-        tracker.has_read_memory_class |= in_flight.reads && batch.classes().of(batch.db as u8) == Class::Memory;
     }
 
     /// Releases the invalidations that have waited for the reply to the connection's command.
@@ -160,7 +150,7 @@ impl Tracking {
     pub(super) fn on_changes(&mut self, Changes { keys, all, by }: Changes) {
         if all {
             self.table = Table::default();
-            return self.invalidate_all(by, |_| true);
+            return self.invalidate_all(by);
         }
         for key in &keys {
             self.invalidate_key(key, by);
@@ -186,7 +176,7 @@ impl Tracking {
     }
 
     pub(super) fn invalidate_everything(&mut self) {
-        self.invalidate_all(None, |_| true);
+        self.invalidate_all(None);
     }
 
     /// `tracker_of` returns the tracker that a connection names.
@@ -235,10 +225,8 @@ impl Tracking {
         }
     }
 
-    fn invalidate_all(&mut self, by: Option<TrackerId>, is_affected: fn(&Tracker) -> bool) {
-        let ids: Vec<_> =
-            self.trackers.iter().filter_map(|(id, tracker)| is_affected(tracker).then_some(*id)).collect();
-        for id in ids {
+    fn invalidate_all(&mut self, by: Option<TrackerId>) {
+        for id in Vec::from_iter(self.trackers.keys().copied()) {
             self.send(id, Invalidation::All, by);
         }
     }
@@ -271,23 +259,17 @@ impl Tracking {
 }
 
 impl Clients {
-    /// Whether a client needs the changes of durable keys. It is true before that client's first read is requested.
+    /// Whether a client needs the changes of keys. It is true before that client's first read is requested.
     pub(crate) fn has_trackers(&self) -> bool {
         !self.tracking.is_empty()
     }
 
-    /// Subscribes to the changes of a new owner, or over a new link. Some may have been lost, so clients drop their
+    /// Subscribes to the changes of a data group's new owner, or over a new link. Some may have been lost, so clients drop their
     /// caches.
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
             self.router.send_to_owner(group, ToOwner::Follow(true));
-            if group == FIRST_GROUP {
-                self.tracking
-                    .invalidate_all(None, |tracker| tracker.has_read_memory_class || tracker.options.broadcast);
-            } else {
-                // A data group's owner reports the durable keys too.
-                self.tracking.invalidate_everything();
-            }
+            self.tracking.invalidate_everything();
         }
     }
 
@@ -316,7 +298,7 @@ impl Clients {
             return;
         }
         self.tracking.is_following = is_needed;
-        for group in self.router.groups() {
+        for group in self.router.groups().filter(|group| *group != FIRST_GROUP) {
             self.router.send_to_owner(group, ToOwner::Follow(is_needed));
         }
     }

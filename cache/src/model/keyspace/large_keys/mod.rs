@@ -7,8 +7,7 @@
 //! 1. Changes are sent in the order of their names, so a row of a stream follows the rows that it refers to.
 //! 2. The receiver stores the key like any other, and creates it if necessary: a collection can be empty in between.
 //! 3. The key's deadline travels only with the last batch. Otherwise the key could expire there, have its deadline
-//!    extended here, and come back with a part of its rows. For the same reason, an evicted key accepts no more
-//!    batches.
+//!    extended here, and come back with a part of its rows.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +15,7 @@ use std::ops::Range;
 use super::record::Record;
 use super::{Entry, Keyspace};
 use crate::model::error::FormatError;
-use crate::model::table::{Item, Place};
+use crate::model::table::Item;
 use crate::model::value::Row;
 
 /// What the sender still has to send of one large key.
@@ -130,14 +129,6 @@ impl Keyspace {
         mut record: Record,
         rows: Vec<Row>,
     ) -> Result<(), FormatError> {
-        if self
-            .share
-            .import_stream
-            .as_ref()
-            .is_some_and(|import_stream| import_stream.evicted.contains(&(db, key.to_vec())))
-        {
-            return Ok(());
-        }
         // The sender's collection ID may be in use here.
         record.id = self.accounting.next_number();
         let mut entry = record.to_entry(self.hasher, key)?;
@@ -166,19 +157,6 @@ impl Keyspace {
             self.replace(db, entry);
         }
         Ok(())
-    }
-
-    /// Records the eviction of a key whose further batches may be in flight (invariant 3).
-    pub(super) fn record_eviction(&mut self, db: u8, place: Place) {
-        let entry = &self.databases[db][place];
-        // A keyspace that serves all slots takes keys only before it serves, so any of them may be arriving.
-        let may_be_arriving = || entry.value().is_some() && (self.has_all_slots() || !self.serves_key(entry.name()));
-        if self.share.import_stream.is_some()
-            && may_be_arriving()
-            && let Some(import_stream) = &mut self.share.import_stream
-        {
-            import_stream.evicted.insert((db, entry.name().to_vec()));
-        }
     }
 }
 

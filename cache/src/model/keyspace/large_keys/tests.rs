@@ -205,16 +205,6 @@ fn a_list_whose_elements_are_all_replaced_during_the_copy_arrives() {
 }
 
 #[test]
-fn an_evicted_key_does_not_come_back_in_part() {
-    let mut copy = Move::new(Keyspace::new(2), fill("HSET k f{n} {v}", ELEMENTS));
-    copy.step(ExportPhase::Live);
-    copy.target.set_limit(1, "allkeys-lru".parse().unwrap());
-    copy.target.perform_evictions();
-    while !copy.step(ExportPhase::Final) {}
-    assert!(copy.target.stored(0, b"k").is_none());
-}
-
-#[test]
 fn a_key_that_grows_faster_than_it_is_copied_does_not_prolong_the_move() {
     let mut copy = Move::new(Keyspace::new(2), fill("APPEND k {v}", ELEMENTS));
     let appended = format!("APPEND k {}", "v".repeat(100 << 10));

@@ -197,14 +197,6 @@ impl<K: Key> Blocks<K> {
         }
     }
 
-    /// Frees one block or large element with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        match self.0 {
-            Form::Packed(block) => Node::root(block).into_steps(),
-            Form::Tree(tree) => tree.root.into_steps(),
-        }
-    }
-
     fn leaf_at(&self, rank: usize) -> (Leaf<'_, K>, usize) {
         match &self.0 {
             Form::Packed(block) => (Leaf::Block(block.records()), rank),

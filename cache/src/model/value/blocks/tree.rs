@@ -115,17 +115,6 @@ impl<K: Key> Node<K> {
         }
     }
 
-    /// Frees one node with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        let mut nodes = vec![self];
-        std::iter::from_fn(move || {
-            if let Content::Branch(children) = nodes.pop()?.content {
-                nodes.extend(children);
-            }
-            Some(())
-        })
-    }
-
     fn block(block: Block<K>) -> Self {
         let (first, _) = block.records().next().expect("a leaf is not empty");
         Self { first, len: block.records().len(), content: Content::Block(block) }

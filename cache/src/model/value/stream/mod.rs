@@ -139,12 +139,6 @@ impl Stream {
         let is_known = id <= self.first_id() && !self.has_gap_from(self.first_id());
         is_known.then(|| trimmed + i64::from(id == self.first_id()))
     }
-
-    /// Frees one block of entries or one delivery with each step.
-    pub(super) fn into_steps(self) -> impl Iterator<Item = ()> {
-        let deliveries = self.groups.into_values().flat_map(|group| group.pending).map(drop);
-        self.entries.into_steps().chain(deliveries)
-    }
 }
 
 impl Edit<'_, Stream> {

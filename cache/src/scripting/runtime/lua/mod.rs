@@ -223,7 +223,7 @@ fn state(lua: &Lua) -> AppDataRefMut<'_, State> {
 fn check_stop(lua: &Lua) -> Result<()> {
     let mut state = state(lua);
     if state.control.is_stopped() {
-        state.stop = Some(state.control.current().and_then(|script| script.failure).unwrap_or(super::KILLED));
+        state.stop = Some(super::KILLED);
     } else if state.loading.as_mut().is_some_and(register::Loading::is_overdue) {
         state.stop = Some("ERR FUNCTION LOAD timeout");
     }

@@ -14,21 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 13] = [
-    "transport",
-    "storage",
-    "sim",
-    "consensus",
-    "member",
-    "listener",
-    "txn",
-    "kv",
-    "cache",
-    "mq",
-    "console",
-    "bench",
-    "node",
-];
+const CRATES: [&str; 12] =
+    ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "console", "node"];
 
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its cluster simulation, which
 /// is a separate feature: see [`the_simulation_is_a_feature_of_consensus`].
@@ -45,7 +32,6 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
             (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
         }
         "console" => (&["transport", "member", "listener", "txn", "kv", "cache", "mq"], &[]),
-        "bench" => (&["member", "listener", "kv"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),
     }

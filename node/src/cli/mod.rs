@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `start`, `dev` | the module `run`; they run members |
 //! | `status`, `slow`, `top`, `audit`, `group`, `slots`, `upgrade`, `cluster-name`, `source` | the admin API, with the client in `admin.rs` |
-//! | `member`, `user`, `role`, `backup`, `bench` | etcd's API, with the client in `client.rs` |
+//! | `member`, `user`, `role`, `backup` | etcd's API, with the client in `client.rs` |
+//! | `bench` | etcd's API, with a leaner client of its own |
 //! | `topic`, `produce`, `consume`, `consumer-group` | the Kafka port |
 //! | `import`, `export` | the Redis port |
 //! | `archive`, `promote` | the bucket of the archive |
@@ -16,6 +17,7 @@ mod admin;
 mod archive;
 mod audit;
 mod backup;
+mod bench;
 mod client;
 mod cluster_name;
 mod credentials;
@@ -203,7 +205,7 @@ enum Action {
     Recover(RecoverOptions),
     /// Run a benchmark
     #[command(subcommand)]
-    Bench(BenchAction),
+    Bench(bench::Action),
     /// Generate a shell completion script
     #[command(after_help = "To try it in bash: source <(triune completion bash)")]
     Completion {
@@ -218,26 +220,6 @@ enum Action {
     /// Run a consensus protocol in a deterministic simulation with fault injection
     #[cfg(feature = "sim")]
     Sim(sim::Options),
-}
-
-#[derive(Debug, Subcommand)]
-enum BenchAction {
-    /// Benchmark any server that implements the etcd v3 API
-    Etcd {
-        #[command(flatten)]
-        options: triune_bench::Options,
-        #[command(flatten)]
-        credentials: credentials::Credentials,
-    },
-}
-
-impl BenchAction {
-    fn run(self) -> anyhow::Result<ExitCode> {
-        let Self::Etcd { options, credentials } = self;
-        let login = credentials.login()?;
-        let login = login.as_ref().map(|(user, password)| triune_bench::Login { user, password });
-        triune_bench::run(options, triune_bench::Access { tls: credentials.tls()?.as_ref(), login })
-    }
 }
 
 #[derive(Debug, Args)]

@@ -12,14 +12,14 @@ use tokio::task::JoinSet;
 use triune_listener::Dialer;
 use triune_member::internal::process::cpu_time;
 
+use super::keys::key;
+use super::latency::{histogram, micros};
 use super::process::Usage;
 use super::report::{Errors, Report};
 use super::watch::Watchers;
 use super::wire::{CallError, Connection};
 use super::workload::{Random, Source, Workload, put};
 use super::{Access, Login, Options};
-use crate::keys::key;
-use crate::latency::{histogram, micros};
 
 /// Runs all phases.
 pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<Report> {

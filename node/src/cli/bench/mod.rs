@@ -21,15 +21,40 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Args;
+use clap::{Args, Subcommand};
 use rustls::ClientConfig;
 use triune_member::settings;
 
+use super::credentials::Credentials;
 use workload::Workload;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    /// Benchmark any server that implements the etcd v3 API
+    Etcd {
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        credentials: Credentials,
+    },
+}
+
+impl Action {
+    /// Runs the benchmark and prints the report. The run fails if all requests failed, or if events or keys are missing.
+    pub(super) fn run(self) -> anyhow::Result<ExitCode> {
+        let Self::Etcd { options, credentials } = self;
+        let login = credentials.login()?;
+        let login = login.as_ref().map(|(user, password)| Login { user, password });
+        let json = options.json;
+        let report = measure(options, Access { tls: credentials.tls()?.as_ref(), login })?;
+        report.print(json);
+        Ok(if report.is_valid() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
 
 /// The options of `triune bench etcd`.
 #[derive(Debug, Clone, Args)]
-pub struct Options {
+pub(super) struct Options {
     /// Comma-separated client addresses (host:port) of the members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     #[arg(env = "TRIUNE_ENDPOINTS")]
@@ -95,21 +120,19 @@ fn expected(values: &str) -> String {
 }
 
 /// TLS settings and credentials for the servers.
-#[derive(Clone, Copy, Default)]
-pub struct Access<'a> {
+#[derive(Clone, Copy)]
+struct Access<'a> {
     /// The TLS settings, or `None` for plaintext connections.
-    pub tls: Option<&'a ClientConfig>,
+    tls: Option<&'a ClientConfig>,
     /// The credentials, or `None` to connect anonymously.
-    pub login: Option<Login<'a>>,
+    login: Option<Login<'a>>,
 }
 
 /// The credentials for etcd's `Authenticate` call.
 #[derive(Clone, Copy)]
-pub struct Login<'a> {
-    /// The name of the user.
-    pub user: &'a str,
-    /// The password, in plain text.
-    pub password: &'a str,
+struct Login<'a> {
+    user: &'a str,
+    password: &'a str,
 }
 
 impl Options {
@@ -117,17 +140,6 @@ impl Options {
         let least = u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX).max(1);
         self.connections.unwrap_or(least)
     }
-}
-
-/// Runs the benchmark and prints the report. The run fails if all requests failed, or if events or keys are missing.
-///
-/// # Errors
-/// If a server cannot be reached, or rejects the login.
-pub fn run(options: Options, access: Access<'_>) -> anyhow::Result<ExitCode> {
-    let json = options.json;
-    let report = measure(options, access)?;
-    report.print(json);
-    Ok(if report.is_valid() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn measure(options: Options, access: Access<'_>) -> anyhow::Result<report::Report> {

@@ -7,8 +7,8 @@ use prost::Message as _;
 use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 use triune_kv::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 
+use super::keys::{RANGE, WATCH, key};
 use super::wire::{CallError, Connection, frame};
-use crate::keys::{RANGE, WATCH, key};
 
 /// Opens `watchers` watches on one stream, `keys` revisions back, and returns when all have caught up.
 pub(super) async fn resume(connection: &Connection, watchers: u32, keys: u32) -> Result<(), CallError> {

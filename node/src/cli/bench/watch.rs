@@ -15,9 +15,9 @@ use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 use triune_kv::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::Options;
+use super::keys::{PREFIX, PREFIX_END, WATCH};
+use super::latency::{histogram, micros};
 use super::wire::{CallError, Connection, Frames, frame};
-use crate::keys::{PREFIX, PREFIX_END, WATCH};
-use crate::latency::{histogram, micros};
 
 /// What the watchers saw.
 #[derive(Debug)]

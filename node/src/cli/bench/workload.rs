@@ -9,12 +9,12 @@ use triune_kv::pb::etcdserverpb::{
 };
 
 use super::Options;
+use super::keys::{PREFIX, PREFIX_END, RANGE, key};
 use super::wire::{CallError, Connection, frame};
-use crate::keys::{PREFIX, PREFIX_END, RANGE, key};
 
 /// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Workload {
+pub(super) enum Workload {
     /// Puts on random keys
     Put,
     /// Linearizable reads of random keys

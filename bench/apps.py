@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Compares what applications do with a Redis database, on Triune and on Redis: bench/apps [ROW...]
+"""Compares what applications do with a Redis database, on Triune and on Redis: python -m bench apps [ROW...]
 
     row      load
     set      50 connections set values of 64 B. The other rows are also given relative to this one
@@ -190,7 +189,7 @@ def frame_requests(connections):
 def generator():
     CACHE.mkdir(parents=True, exist_ok=True)
     program = CACHE / "bench-apps"
-    output("cc", "-O2", "-o", program, ROOT / "bench/apps.c")
+    output("cc", "-O2", "-o", program, ROOT / "bench/programs/apps.c")
     return program
 
 
@@ -204,7 +203,7 @@ def node_modules():
 
 def bullmq(queue, window, side, seconds):
     environment = os.environ | {"NODE_PATH": str(node_modules())}
-    return int(output("node", ROOT / "bench/apps.js", side.port, queue, window, seconds, env=environment))
+    return int(output("node", ROOT / "bench/programs/apps.js", side.port, queue, window, seconds, env=environment))
 
 
 def old_jobs(queue, state, count):
@@ -361,4 +360,5 @@ def main(arguments):
         print_memory()
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,9 +1,11 @@
-#!/usr/bin/env python3
 """Saturates the leader's link, and compares the throughput of puts with etcd's.
 
 Each member has a network namespace, whose outgoing traffic `tc` limits without loss. The load goes to the leader, and
 each follower is asked for linearizable reads meanwhile. Both servers sync every write. The run fails if Triune holds
 an election or fails a request. TRIUNE names the binary. It needs iproute2, kcat, Go and micromamba.
+
+    --pairs N    runs of puts on each server (5)
+    --seconds N  the approximate length of a run (30)
 """
 
 import argparse
@@ -149,15 +151,17 @@ def measure(server, load, mbit, seconds):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--pairs", type=int, default=5, help="runs of puts on each server")
-    parser.add_argument("--seconds", type=int, default=30, help="approximate length of a run")
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--pairs", type=int, default=5)
+    parser.add_argument("--seconds", type=int, default=30)
     options = parser.parse_args()
     triune_binary()
     install.etcd()
     if not os.getenv("IN_OWN_NETWORK"):
         os.execvpe(
-            PRIVATE_NETWORK[0], [*PRIVATE_NETWORK, sys.executable, *sys.argv], os.environ | {"IN_OWN_NETWORK": "1"}
+            PRIVATE_NETWORK[0],
+            [*PRIVATE_NETWORK, sys.executable, *sys.orig_argv[1:]],
+            os.environ | {"IN_OWN_NETWORK": "1"},
         )
     output(*"ip link add bridge0 up address 02:00:00:00:00:01 type bridge".split())
     output(*"ip address add 10.99.0.254/24 dev bridge0".split())
@@ -174,4 +178,5 @@ def main():
         print(f"| {server.__name__} | {load.__name__} | {mbit} |", " | ".join(cells), "|")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Compares Triune's durable writes and reads with Redis, PostgreSQL, Apache Kafka and etcd: bench/durable [ROW...]
+"""Compares writes and reads with Redis, PostgreSQL, Apache Kafka and etcd: python -m bench durable [ROW...]
 
     row        load                                                    peer
     set        redis-benchmark -r 200000 -d 64 at the leader: 1        Redis with appendfsync always, and two replicas
@@ -10,15 +9,15 @@
     follower   50 clients SET and GET at a follower                    the leader of the same cluster
     order      1, 16 and 64 clients commit a compare, a new key, a     PostgreSQL with two standbys, of which one must
                cache entry and a record, of 256 B each                 sync: a row and an outbox row in one statement
-    produce    1 KiB, as in the row `large` of bench/kafka             three warm Kafka brokers that do not sync
-    put        64 clients put 256 B, as in bench/etcd                  three etcd members
+    produce    1 KiB, as in the row `large` of `kafka`                 three warm Kafka brokers that do not sync
+    put        64 clients put 256 B, as in `etcd`                      three etcd members
     archive    put, SET and produce as above, with --archive in a      Triune without an archive
                directory; then the time of a restore
     setbit     bytes written under 200 SETBIT a second on 50 bitmaps of 1 MiB, in one run without a pause
     footprint  memory and disk of a member with KEYS values of 100 B, and its recovery from kill -9
 
 Without arguments it runs all rows. It prints Markdown tables, and leaves the single runs (runs.jsonl) and the plots in
-OUT. Rows that an earlier command left there are kept, and `bench/durable report` only prints and draws them again.
+OUT. Rows that an earlier command left there are kept, and the argument `report` only prints and draws them again.
 
 Each side is three processes on this machine. Triune has its default settings, except for one data group for each
 member in `produce` and `archive`. Its etcd clients share one connection to each member, and a single client uses the
@@ -28,7 +27,7 @@ you want to measure.
 
     ROUNDS          runs of each side (5)          TRIUNE      the binary (a release build)
     SECONDS_EACH    the length of a run (5)        TRIUNE_OLD  a second binary, as a further peer
-    STEADY_SECONDS  as in bench/kafka (60)         PEERS       0 leaves out all peers but TRIUNE_OLD (1)
+    STEADY_SECONDS  as in `kafka` (60)             PEERS       0 leaves out all peers but TRIUNE_OLD (1)
     KEYS            for `footprint` (1000000)      OUT         the directory for the results (a new one)
     SETBIT_SECONDS  for `setbit` (60)              ARCHIVE_DIR for `archive` (the members' disk)
 
@@ -51,7 +50,8 @@ from functools import partial
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-import durable_report
+from bench import durable_report
+from bench.etcd_load import etcd_load
 from support import HOST, install
 from support.binary import triune_binary
 from support.brokers import LARGE, Brokers, Topic, install_load, kafka_broker, warm_up
@@ -424,9 +424,8 @@ def etcd_side(label, pids, endpoints, *flags):
     seeds = itertools.count(1)
 
     def load(clients, seconds):
-        command = [triune_binary(), "bench", "etcd", f"--endpoints={','.join(endpoints())}", f"--clients={clients}"]
-        command += [f"--duration={seconds}s", "--warmup=0", f"--seed={next(seeds)}", "--json", *flags]
-        report = json.loads(output(*command))
+        run_flags = [f"--clients={clients}", f"--duration={seconds}s", "--warmup=0", f"--seed={next(seeds)}"]
+        report = etcd_load(endpoints(), *run_flags, *flags)
         assert not report["errors"], f"requests to {label['server']} failed: {report['errors']}"
         latency_us = report["latency_us"]
         return Run(report["ops"], round(report["ops_per_second"]), latency_us["p50"] / 1e3, latency_us["p99"] / 1e3)
@@ -501,4 +500,5 @@ def main(arguments):
         log(f"the runs and the plots are in {out}")
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])

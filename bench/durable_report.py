@@ -1,4 +1,4 @@
-"""Turns the runs of bench/durable into Markdown tables and SVG plots. It measures nothing."""
+"""Turns the runs of the benchmark `durable` into Markdown tables and SVG plots. It measures nothing."""
 
 from collections import namedtuple
 from html import escape

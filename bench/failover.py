@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures how long clients stop after kill -9 of the leader, beside etcd and Apache Kafka: bench/failover [ROW...]
+"""Measures how long clients stop after kill -9 of the leader: python -m bench failover [ROW...]
 
     row       server                              one client repeats, at a member that survives
     etcd      three etcd members                  a put, through the JSON gateway
@@ -185,10 +184,10 @@ def start_clients(host, topic, role):
     arguments = role, topic.brokers.addresses, topic.name
     commands = {
         f"Java {role}": java(jars, "-XX:TieredStopAtLevel=1", "FailoverClient", classes=host.directory),
-        f"librdkafka {role}": [install.python() / "python", ROOT / "bench/failover_client.py"],
+        f"librdkafka {role}": [install.python() / "python", ROOT / "bench/programs/failover_client.py"],
     }
     if not (host.directory / "FailoverClient.class").exists():
-        output("javac", "-cp", f"{jars}/*", "-d", host.directory, ROOT / "bench/FailoverClient.java")
+        output("javac", "-cp", f"{jars}/*", "-d", host.directory, ROOT / "bench/programs/FailoverClient.java")
     for name, command in commands.items():
         (host.directory / f"{name}.out").unlink(missing_ok=True)
         host.spawn(name, [*command, *arguments])

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Writes the figures of bench/figures.toml into README.md, docs/results.md and docs/plots. It measures nothing.
 
-In each page, it replaces the text between the comments `<!-- bench/figures -->` and `<!-- end -->`.
+In each page, it replaces the text between the comments `<!-- figures -->` and `<!-- end -->`.
 """
 
 import re
@@ -9,10 +8,10 @@ import tomllib
 from dataclasses import dataclass
 from html import escape
 from math import isnan
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-GENERATED = re.compile(r"(?<=<!-- bench/figures -->\n).*?(?=<!-- end -->)", re.S)
+from support import ROOT
+
+GENERATED = re.compile(r"(?<=<!-- figures -->\n).*?(?=<!-- end -->)", re.S)
 PLOTS = {"throughput": "Throughput: more is better", "costs": "Time, CPU and memory: less is better"}
 # In pixels: the width of a plot, where its bars begin, and the length of the longer bar of a pair.
 WIDTH, LEFT, LENGTH = 720, 170, 450
@@ -100,4 +99,5 @@ def main():
         (ROOT / f"docs/plots/{name}.svg").write_text(plot(title, shown), encoding="utf-8")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares Triune with Apache Kafka on this machine, and prints two Markdown tables: the figures and their ratios.
 
     row         members  load
@@ -267,23 +266,26 @@ def print_ratios():
             print(f"{cells} | {subject} | {peer} | {median(rates):.2f} × | {spread} | {median(cpu):.2f} × |")
 
 
-if unknown := set(ROWS) - set(COMPARISONS):
-    sys.exit(f"unknown rows: {' '.join(unknown)}; the rows are: {' '.join(COMPARISONS)}")
-if missing := [tool for tool in ("cc", "kcat", "java") if not shutil.which(tool)]:
-    sys.exit(f"missing programs: {' '.join(missing)}")
-binary, jars = triune_binary(), install.kafka()
-out = Path(os.getenv("OUT") or tempfile.mkdtemp(prefix="triune-bench."))
-out.mkdir(parents=True, exist_ok=True)
-log(f"the logs are in {out}")
-data, results = Path(tempfile.mkdtemp(prefix="data.", dir=out)), {}
-signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-try:
-    compare_all()
-finally:
-    # An interrupted run still prints the rows that it has finished.
-    shutil.rmtree(data)
-    client = re.search(r"librdkafka [\d.]+", output("kcat", "-V"))[0]
-    print(f"{jars.name}, {client}, {os.cpu_count()} cores. Medians of {RUNS} runs; producers run for {SECONDS} s.\n")
-    print_figures()
-    print()
-    print_ratios()
+if __name__ == "__main__":
+    if unknown := set(ROWS) - set(COMPARISONS):
+        sys.exit(f"unknown rows: {' '.join(unknown)}; the rows are: {' '.join(COMPARISONS)}")
+    if missing := [tool for tool in ("cc", "kcat", "java") if not shutil.which(tool)]:
+        sys.exit(f"missing programs: {' '.join(missing)}")
+    binary, jars = triune_binary(), install.kafka()
+    out = Path(os.getenv("OUT") or tempfile.mkdtemp(prefix="triune-bench."))
+    out.mkdir(parents=True, exist_ok=True)
+    log(f"the logs are in {out}")
+    data, results = Path(tempfile.mkdtemp(prefix="data.", dir=out)), {}
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    try:
+        compare_all()
+    finally:
+        # An interrupted run still prints the rows that it has finished.
+        shutil.rmtree(data)
+        client = re.search(r"librdkafka [\d.]+", output("kcat", "-V"))[0]
+        print(
+            f"{jars.name}, {client}, {os.cpu_count()} cores. Medians of {RUNS} runs; producers run for {SECONDS} s.\n"
+        )
+        print_figures()
+        print()
+        print_ratios()

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures how much a Kafka producer delays the small writes of the other two stores: bench/mixed [ROW...]
+"""Measures how much a Kafka producer delays the small writes of the other two stores: python -m bench mixed [ROW...]
 
     row    records
     idle   none
@@ -8,7 +7,7 @@
     deep   the same with 16 MiB in flight
 
 Triune is three members with default settings, which sync on a quorum. The records have 1 KiB, and come from the four
-producers of bench/kafka.c. Meanwhile, 100 SET and 100 puts a second arrive at a steady rate, however long the earlier
+producers of `kafka`. Meanwhile, 100 SET and 100 puts a second arrive at a steady rate, however long the earlier
 ones take. All load goes to the leader. With two binaries, the clusters take turns (A-B-B-A).
 
     ROUNDS        runs of each side (5)      TRIUNE      the binary (a release build)
@@ -143,4 +142,5 @@ def main(rows):
                 print_line(row, name, runs[name])
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])

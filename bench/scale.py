@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures how the cache scales with the members: bench/scale [MEMBERS...]
+"""Measures how the cache scales with the members: python -m bench scale [MEMBERS...]
 
 The reference is a default cluster of three, with all slots in group 0. The others have their slots spread over 24 data
 groups, and have 3, 6 and 9 members unless the arguments say otherwise. One machine cannot show a higher total rate, so
@@ -175,4 +174,5 @@ def main(arguments):
         print_line(size, DATA_GROUPS, measure(commands, size, DATA_GROUPS), reference)
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])

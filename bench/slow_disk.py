@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures a producer's latency before and after its member has handed over for a slow disk: bench/slow-disk
+"""Measures a producer's latency before and after its member has handed over for a slow disk: python -m bench slow-disk
 
 One librdkafka producer with default settings sends one record at a time to the leader of three members. Each sync of
 that member then takes 500 ms. The second measurement begins 5 s after another member has become the leader.
@@ -69,4 +68,5 @@ def main():
     print(f"| {before:.1f} ms | {after:.1f} ms | {after / before:.1f} |")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the way from a SQL commit to a readable record, beside Debezium's outbox router into Apache Kafka.
 
     row           load
@@ -26,7 +25,7 @@ CPU time is for each transaction, and covers all processes of the servers.
 
 Needs kcat, java and mvn. Use a quiet machine. This compares two binaries in a few minutes:
 
-    TRIUNE_OLD=./triune-old PEERS=0 RUNS=2 ROWS='instructions idle cost latency backlog' bench/source
+    TRIUNE_OLD=./triune-old PEERS=0 RUNS=2 ROWS='instructions idle cost latency backlog' python -m bench source
 """
 
 import os
@@ -38,7 +37,7 @@ from pathlib import Path
 from statistics import median
 from subprocess import DEVNULL, PIPE, Popen, run
 
-from counted_postgres import Backend, CountedPostgres, Relay
+from bench.counted_postgres import Backend, CountedPostgres, Relay
 from support import HOST, install
 from support.binary import triune_binary
 from support.brokers import java, kafka_broker
@@ -383,5 +382,7 @@ def groups():
 
 
 ROWS = {row.__name__: row for row in (latency, backlog, cost, instructions, idle, groups)}
-for row in os.getenv("ROWS", "").split() or ROWS:
-    ROWS[row]()
+
+if __name__ == "__main__":
+    for row in os.getenv("ROWS", "").split() or ROWS:
+        ROWS[row]()

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Compares the start of `triune dev` with that of etcd, Redis and Kafka, started concurrently: bench/startup
+"""Compares the start of `triune dev` with that of etcd, Redis and Kafka, started concurrently: python -m bench startup
 
 Each side starts on empty directories. The time ends when all three ports have replied to a request: a linearizable
 read, a PING, and a Metadata request that lists the broker. The resident memory of its servers is read at that moment.
@@ -106,4 +105,5 @@ def main():
         print(f"| {name} | {ours:,.0f} | {theirs:,.0f} | {ours / theirs:.3f} |")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures the CPU time of each of the leader's threads for a SET and a GET: bench/threads
+"""Measures the CPU time of each of the leader's threads for a SET and a GET: python -m bench threads
 
 Triune has its default settings. Redis has appendfsync always, and two replicas that it does not wait for.
 
@@ -114,4 +113,5 @@ def main(arguments):
     compare()
 
 
-main(sys.argv[1:])
+if __name__ == "__main__":
+    main(sys.argv[1:])

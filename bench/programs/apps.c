@@ -1,4 +1,4 @@
-// The load generator of bench/apps: apps PORT SECONDS < REQUESTS
+// The load generator of the benchmark `apps`: apps PORT SECONDS < REQUESTS
 //
 // Each connection sends its own list of requests in a cycle, one at a time. Unlike redis-benchmark, it can therefore take a
 // lock and then release it. The input has the number of connections, and for each of them the number of requests. Each

@@ -1,4 +1,4 @@
-// The BullMQ load of bench/apps: node apps.js PORT QUEUE WINDOW SECONDS
+// The BullMQ load of the benchmark `apps`: node apps.js PORT QUEUE WINDOW SECONDS
 // Adds jobs and processes them with default settings, with WINDOW jobs under way. Prints how many it has completed.
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");

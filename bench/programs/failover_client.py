@@ -1,6 +1,6 @@
 """Usage: failover_client.py producer|consumer BROKERS TOPIC
 
-A librdkafka client of bench/failover, with default settings. It runs until it is killed. The producer sends a record
+A librdkafka client of `failover`, with default settings. It runs until it is killed. The producer sends a record
 every 5 ms, whose value is the time and the library's name. Each acknowledged or received record is printed as a line
 with the time and the value. Times are nanoseconds of the monotonic clock.
 """

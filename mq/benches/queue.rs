@@ -1,6 +1,6 @@
 //! The queue's work per batch: validation, appends with their checkpoint rows, and fetches from memory and segments.
 //!
-//! The disk is in memory, so the results are CPU cost. `bench/kafka` measures a whole cluster.
+//! The disk is in memory, so the results are CPU cost. `python -m bench kafka` measures a whole cluster.
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench fails by panicking")]
 
 use std::sync::Arc;

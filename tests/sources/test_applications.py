@@ -76,7 +76,7 @@ def test_migration_needs_wal_positions(source):
 
 @on_each_version("long")
 def test_idle_source_does_not_visit_each_table(source):
-    """It counts the pages that the reader's work of each second touches. bench/source measures the CPU time."""
+    """It counts the pages that the reader's work of each second touches. The benchmark `source` has its CPU time."""
     source.run("installer", "CREATE DATABASE idle")
     with source.connect("installer", "idle") as sql:
 

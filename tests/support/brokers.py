@@ -1,4 +1,4 @@
-"""Apache Kafka's brokers, and topics under the load of bench/kafka.c on any Kafka-compatible server."""
+"""Apache Kafka's brokers, and topics under the load of bench/programs/kafka.c on any Kafka-compatible server."""
 
 import itertools
 import json
@@ -26,8 +26,14 @@ def java(jars, *arguments, classes=None):
 
 def install_load():
     """Installs kcat, and what kafka.c needs, if they are missing."""
-    if not shutil.which("kcat") or run(["cc", "-E", ROOT / "bench/kafka.c"], capture_output=True).returncode:
+    if not shutil.which("kcat") or run(["cc", "-E", ROOT / "bench/programs/kafka.c"], capture_output=True).returncode:
         install.debian(["kcat", "librdkafka-dev"])
+
+
+def compile_load(directory):
+    """Returns the path of the load generator."""
+    output("cc", "-O2", "-Wall", "-o", directory / "load", ROOT / "bench/programs/kafka.c", "-lrdkafka", "-pthread")
+    return directory / "load"
 
 
 def kafka_broker(directory, number, ports, settings=TOPIC_SETTINGS):
@@ -78,8 +84,7 @@ class Brokers:
 
     @cached_property
     def generator(self):
-        output("cc", "-O2", "-Wall", "-o", self.directory / "load", ROOT / "bench/kafka.c", "-lrdkafka", "-pthread")
-        return self.directory / "load"
+        return compile_load(self.directory)
 
     def kcat(self, *arguments):
         return output("kcat", "-b", self.addresses, *arguments, stderr=DEVNULL)

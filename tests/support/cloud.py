@@ -29,7 +29,7 @@ class DistantCluster(Cluster):
                 proxy.wait()
 
     def compile(self, name, *flags):
-        output("cc", "-O2", "-Wall", *flags, "-o", self.directory / name, ROOT / f"bench/{name}.c")
+        output("cc", "-O2", "-Wall", *flags, "-o", self.directory / name, ROOT / f"bench/programs/{name}.c")
         return self.directory / name
 
     def links_to(self, ports):
@@ -40,7 +40,7 @@ class DistantCluster(Cluster):
 
 
 class CloudCluster(DistantCluster):
-    """The round trip between members takes 1 ms, and each has the network disk of bench/cloud_disk.c.
+    """The round trip between members takes 1 ms, and each has the network disk of bench/programs/cloud_disk.c.
 
     The disk is a preloaded library, so the servers must be linked dynamically.
     """

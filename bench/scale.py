@@ -79,7 +79,7 @@ def ranges_of(cluster):
     ranges = []
     for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]:
         first, last = map(int, it["slots"].split("-"))
-        ranges.append(Range(range(first, last + 1), int(it["owner"].removeprefix("m"))))
+        ranges.append(Range(range(first, last + 1), int(it["leader"].removeprefix("m"))))
     return ranges
 
 

@@ -84,7 +84,7 @@ def port(enter, new_cluster, members, pytestconfig):
         return start_without_replica(new_cluster)
     cluster = enter(DevCluster(["--listeners=redis"], members))
     ports = cluster.start_redis()
-    is_leader = "triune_owner:1" in output("redis-cli", "-p", ports[0], "info", "replication")
+    is_leader = "triune_leader:1" in output("redis-cli", "-p", ports[0], "info", "replication")
     return ports[1] if is_leader and members > 1 else ports[0]
 
 

@@ -138,9 +138,7 @@ def test_invalidated_keys(single):
     for key in keys:
         redis.execute_command("INVALIDATE", key)
     assert [redis.pipeline().set(key, "v").ttl(key).execute()[1] for key in keys[:2]] == [-1, 1]
-    single.until(
-        "the dropped mark is counted", lambda: single.metric(0, "triune_cache_dropped_marks_total") == 1
-    )
+    single.until("the dropped mark is counted", lambda: single.metric(0, "triune_cache_dropped_marks_total") == 1)
     single.until("the status says so", lambda: "may keep stale values" in triune(single, "status"))
 
 

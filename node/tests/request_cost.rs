@@ -11,8 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
 
-use triune_cache::partition::StepResult;
-use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
+use triune_cache::partition::{Ownership, StepResult};
+use triune_cache::testing::server::{
+    Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
+};
+use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject, TraceContext, Traces};
 use triune_member::api::{Call, Output, Reply, Request, Timeline};
 use triune_member::{MemberClient, Port, PortError};
@@ -49,7 +52,8 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
 fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
     let requests = Requests::new(Default::default(), Default::default(), None);
     let allocations = |recorder: Option<Recorder>| {
-        let mut server = owner();
+        let mut server = leader();
+        let mut replica = Durable::default();
         if let Some(recorder) = recorder {
             server.set_command_sink(Box::new(recorder));
         }
@@ -63,6 +67,7 @@ fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
             }
             let mut output = Vec::new();
             server.receive(&Fixed, connection, &pipeline);
+            apply_writes(&mut server, &mut replica);
             server.take_output(connection, &mut output);
             assert_eq!(output.len(), 16 * "+OK\r\n".len());
         }
@@ -165,8 +170,8 @@ impl Port for ImmediateMember {
     }
 }
 
-/// Returns the Redis server of a member that holds the memory databases.
-fn owner() -> Server {
+/// Returns the Redis server of a member that leads.
+fn leader() -> Server {
     let settings = Settings::default();
     let node = settings.node;
     let mut server = Server::new(settings, &Fixed);
@@ -179,7 +184,21 @@ fn owner() -> Server {
             server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
         }
     }
+    let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+    server.step(&Fixed, Input::Ownership(GroupId(0), Box::new(ownership)));
     server
+}
+
+/// Commits what the server has proposed.
+fn apply_writes(server: &mut Server, replica: &mut Durable) {
+    let mut effects = Vec::new();
+    server.take_effects(&mut effects);
+    for effect in effects {
+        if let Effect::Durable(call, _, DurableRequest::Write(batch)) = effect {
+            let replies = replica.apply(&batch, Stamp { now_ms: 0, seed: 0 }, ReplyPolicy::Collect);
+            server.step(&Fixed, Input::Durable(call, DurableResult::Replies(replies)));
+        }
+    }
 }
 
 /// Time is frozen, and the lease never expires.

@@ -100,7 +100,7 @@ impl Clock for Host {
 impl ScriptHost for Host {
     fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
         match request {
-            // The owner's registration.
+            // The leader's registration.
             DurableRequest::InTerm(..) => DurableResult::Step(StepResult::OwnerNumber(1)),
             DurableRequest::AcquireLoan(_) => DurableResult::Loan(Durable::default().lend(1)),
             DurableRequest::Catalog { .. } => DurableResult::Catalog(0, Some(Default::default())),

@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use futures_util::future::{LocalBoxFuture, join_all, try_join_all};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use triune_storage::Disk;
 use triune_transport::NodeId;
 use triune_transport::mem::MemNetwork;
 

@@ -207,7 +207,7 @@ fn the_example_store_conforms() {
     let draw = |rng: &mut triune_member::store::Rng| Op {
         amount: (rng.draw() % 7).cast_signed() - 3,
         expect: rng.draw().is_multiple_of(3).then(|| rng.draw() % 4),
-        with_surcharge: false,
+        ..Op::default()
     };
     triune_member::store::conformance::run::<Counter>(draw, &[Query]);
 }

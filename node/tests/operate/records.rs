@@ -170,8 +170,8 @@ fn commits_and_cache_hits_are_counted() {
             (r#"triune_commits_total{origin="redis",outcome="rejected"}"#, 1.0),
             (r#"triune_commits_total{origin="etcd",outcome="committed"}"#, 1.0),
             (r#"triune_commit_duration_seconds_count{origin="redis"}"#, 3.0),
-            ("triune_cache_durable_hits_total", 2.0),
-            ("triune_cache_durable_misses_total", 1.0),
+            ("triune_cache_hits_total", 2.0),
+            ("triune_cache_misses_total", 1.0),
         ] {
             assert_eq!(metric(endpoint, series).await, Some(expected), "{series}");
         }

@@ -80,7 +80,7 @@ pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
 }
 
 pub fn leader(cluster: &Cluster) -> usize {
-    let is_leader = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
+    let is_leader = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_leader:1");
     until("there is a leader", || cluster.redis_addrs().iter().position(is_leader))
 }
 
@@ -230,7 +230,6 @@ fn the_metrics_count_what_clients_did() {
         "redis_denied_total 1",
         "redis_forwarded_total 0",
         "redis_closed_total{reason=\"protocol_error\"} 1",
-        "cache_is_owner 1",
         "cache_keys 1",
         "cache_used_bytes 60",
         "cache_hits_total 2",

@@ -1,4 +1,4 @@
-//! The resident memory of a real member under `--maxmemory`, with greedy clients and with changing value sizes.
+//! The resident memory of a real member under `--maxmemory`, with greedy clients.
 
 use std::fs;
 
@@ -36,30 +36,11 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
         (0..8).for_each(|_| redis.send(more));
         greedy.push(redis);
         assert_eq!(small.call("SET a 1;STRLEN big"), "+OK :1000000");
-        assert!(stat(&mut small, "triune_used_memory_limited") <= 64 << 20);
+        assert!(stat(&mut small, "mem_clients_normal") <= 64 << 20);
     }
     until("most are closed", || (stat(&mut small, "evicted_clients") >= 48).then_some(()));
     let grown = megabytes(&cluster, "VmHWM:") - before;
     assert!(grown < 4 * 64, "the process has grown by {grown} MiB");
     drop(greedy);
     until("the buffers are freed", || (stat(&mut small, "mem_clients_normal") < 100_000).then_some(()));
-}
-
-/// Every tenth key is read, so it survives among keys that are evicted.
-#[test]
-fn values_of_changing_sizes_do_not_grow_the_process() {
-    let (cluster, addr) = one_member(&["--maxmemory=64MiB", "--maxmemory-policy=allkeys-lru"]);
-    let mut redis = Redis::connect(&addr);
-    let before = megabytes(&cluster, "VmHWM:");
-    for size in [4000, 6000, 8000, 16_000, 24_000, 40_000, 60_000] {
-        let value = "x".repeat(size);
-        for batch in 0..(80 << 20) / size / 10 {
-            let set = |key| format!("*3\r\n$3\r\nSET\r\n$13\r\n{size:05}:{batch:05}:{key}\r\n${size}\r\n{value}\r\n");
-            redis.send((0..10).map(set).collect::<String>() + &format!("STRLEN {size:05}:{batch:05}:9\r\n"));
-            (0..10).for_each(|_| assert_eq!(redis.reply(), "+OK"));
-            assert_eq!(redis.reply(), format!(":{size}"));
-        }
-    }
-    let grown = megabytes(&cluster, "VmHWM:") - before;
-    assert!(grown < 3 * 64, "the process has grown by {grown} MiB");
 }

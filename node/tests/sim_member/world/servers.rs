@@ -51,10 +51,8 @@ impl Simulation {
             node: self.nodes[n].id,
             seed: self.rng.below(u64::MAX),
             keyspace_events: if self.signals.has_notifications { "K$" } else { "" }.parse().unwrap(),
-            classes: Some(triune_cache::Classes::ALL_DURABLE),
             // No client expects `BUSY`, which a pause of the process in the middle of a script would cause.
             busy_reply_threshold_ms: 0,
-            drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,
             ..Settings::default()
         };
         let server = Server::new(settings, &self.reading(n));
@@ -251,8 +249,6 @@ impl Simulation {
                 self.tell_member(n, Request::HandedOver { group, epoch, to });
             }
             Effect::Resign(group) => self.tell_member(n, Request::Resign(group)),
-            Effect::DurablePolicy(_) => unreachable!("no simulated client sets a policy"),
-            Effect::Warn(_) | Effect::Synced(_) => {}
             other => return Err(format!("no client asks for {other:?}")),
         }
         Ok(())

@@ -299,9 +299,6 @@ pub enum Output {
     Leader { group: GroupId, leader: Option<NodeId>, epoch: u64 },
     /// The data groups whose leaders reject the writes that need [`Space::Spare`](crate::store::Space::Spare).
     ShortOfSpace(BTreeSet<GroupId>),
-    /// This member has become, or is no longer, [short of memory](crate::limits::memory). Data outside the log must not grow
-    /// meanwhile.
-    ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// This member has stopped following the group's log, or follows it again. It stops if its storage fails, or if it
@@ -332,7 +329,7 @@ pub enum Output {
     /// This member's lease on the group in term `epoch` lasts `until` this time, or has ended. An early end must take
     /// effect before any later frame is sent, because that frame may start an election.
     Lease { group: GroupId, epoch: u64, until: Option<Nanos> },
-    /// A transfer of the leadership waits until the data outside the log is copied to one of the `candidates`.
+    /// A transfer of the leadership waits until a leased store has finished its work, and picked one of the `candidates`.
     /// The only candidate is this member itself if a change of the configuration is about to begin a new term.
     HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
     /// The cluster's time is known, or has changed. It precedes every entry that this member stamps with it.

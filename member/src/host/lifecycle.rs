@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The first line is the start, and the second, from right to left, the shutdown. The driver steps the member's core
-//! and writes its log. The services are the parts of the process that keep data outside the log.
+//! and writes its log. The services are the parts of the process that serve clients outside the log.
 //!
 //! 1. When [`run`] returns, all tasks and threads of the member have exited and its directory is unlocked.
 //! 2. Nothing is written after the log, the store or the state machine has failed.
@@ -340,7 +340,7 @@ impl Lifecycle {
         let mut failures: FuturesUnordered<_> = self.host.services.iter().map(|it| it.failure()).collect();
         let mut corrupt = None;
         let failure = tokio::select! {
-            // A hosted service that has failed cannot save its data, so the shutdown must not count as graceful.
+            // A hosted service that has failed cannot hand over, so the shutdown must not count as graceful.
             biased;
             Some(reason) = failures.next() => Some(reason),
             _ = self.stop.wait_for(|stop| *stop) => None,

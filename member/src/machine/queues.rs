@@ -242,8 +242,7 @@ pub(super) enum ToReplica {
     Lease,
     /// Transfer the leadership to any voter. Group 0 does that through `ToFrontend::Resign`.
     Resign,
-    /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can continue. `None` if no
-    /// member has accepted it.
+    /// The handover of term `epoch` has ended, so the transfer to `to` can continue. `None` if no member is ready.
     HandedOver {
         epoch: u64,
         to: Option<NodeId>,

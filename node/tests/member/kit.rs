@@ -540,7 +540,6 @@ impl Cluster {
             | Output::Hosting { .. }
             | Output::Leader { .. }
             | Output::ShortOfSpace(_)
-            | Output::ShortOfMemory(_)
             | Output::Stuck(_)
             | Output::RemovedPeer { .. }
             | Output::Defragment { .. } => {}

@@ -1,19 +1,18 @@
-//! Delays a leadership transfer until the data that the leader keeps outside the log is copied to the successor.
+//! Delays a leadership transfer until the stores have finished what they serve under the leader's lease.
 //!
-//! This concerns leased stores (`Properties::is_leased`), as when a leader holds the cache's unreplicated
-//! databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If it would
-//! end this member's leadership of such a group, the copy comes first. That is the handover:
+//! This concerns leased stores (`Properties::is_leased`). The cache, for example, must deliver its last publications.
+//! Every transfer and every configuration change passes through [`Replicator::admin`]. If it would end this member's
+//! leadership of such a group, the store first picks a successor that is ready, and drains. That is the handover:
 //!
 //! ```text
-//! request ─▶ Output::HandOver ─ the store's process copies ─▶ Request::HandedOver ─▶ transfer to that member
+//! request ─▶ Output::HandOver ─ the store's process drains ─▶ Request::HandedOver ─▶ transfer to that member
 //! ```
 //! A leader that is to remove itself transfers its leadership instead. The successor then makes the change.
 //!
 //! With Multi-Paxos, any other change ends the term too, although this member goes on leading. It is then its own
-//! successor: the store copies nothing, but finishes what its clients have in flight.
+//! successor, and the store only finishes what its clients have in flight.
 //!
-//! A fenced group has no handover. The copy waits for open transactions, which cannot end until the fence is lifted,
-//! and lifting it may need another leader.
+//! A fenced group has no handover. It serves nothing under its lease, and lifting the fence may need another leader.
 
 use triune_consensus::{AdminError, AdminId, AdminOp, ConfigChange, Input};
 use triune_transport::{GroupId, NodeId};

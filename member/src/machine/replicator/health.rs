@@ -553,9 +553,8 @@ impl Replicator {
         let Some(to) = self.healthier_voter(turn.now, group) else { return };
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.handover.is_some() {
-            // The copy of the data outside the log may wait for an entry that this member cannot apply. The successor
-            // is then offered that data after its election.
-            if self.health.local_lag(turn.now) >= percent(self.health.unit, COPY_WAIT_PERCENT) {
+            // The handover may wait for an entry that this member cannot apply.
+            if self.health.local_lag(turn.now) >= percent(self.health.unit, HANDOVER_WAIT_PERCENT) {
                 let epoch = slot.role.epoch.0;
                 self.on_handed_over(turn, group, epoch, Some(to));
             }
@@ -763,8 +762,8 @@ const SLOW_FACTOR: u64 = 4;
 const HANGING_PERCENT: u64 = 100;
 /// A slow member is stalled once a write has waited this long. It has transferred its leaderships by then.
 const STALLED_PERCENT: u64 = 200;
-/// The copy before a transfer is cut short once this member has waited this long for its log or entries.
-const COPY_WAIT_PERCENT: u64 = 125;
+/// The handover before a transfer is cut short once this member has waited this long for its log or entries.
+const HANDOVER_WAIT_PERCENT: u64 = 125;
 /// The age of outstanding work adds to the delay beyond this. With less, disks that are equally slow but out of step
 /// would differ enough to make one member slow.
 const LAG_PERCENT: u64 = 150;

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `propose` | stamps commands and proposes them in batches |
 //! | `placement` | starts and stops replicas, and moves the leaders and voters of the data groups |
-//! | `handover` | delays a change of leader until its data outside the log is copied |
+//! | `handover` | delays a change of leader until the leased stores have drained |
 //! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
 //! | `health` | finds a member that is much slower than its peers, and transfers its leaderships |
 //! | `eviction` | evicts a leader whose links are too bad for a leadership transfer |
@@ -129,9 +129,9 @@ struct ReplicaSlot {
     proposals: Proposals,
     /// The end of the leader's lease, as last reported to the host. `None` if the replica has no lease.
     lease: Option<Nanos>,
-    /// Whether the group rejects all clients, also those of the data outside its log.
+    /// Whether the group rejects all clients, also those that are served under its lease.
     is_fenced: bool,
-    /// The change of leader that waits until the data outside the log is copied to the successor.
+    /// The change of leader that waits for a handover.
     handover: Option<(AdminId, AdminOp)>,
     /// As the leader, the replica changes its configuration only once this member has applied group 0 up to this index.
     /// An older member table could revert a change.

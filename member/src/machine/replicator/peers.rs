@@ -105,8 +105,8 @@ impl Replicator {
     pub(super) fn may_lead(&self, member: NodeId) -> bool {
         let availability = self.availability_of(member);
         let has_space = availability.disk() < DiskLevel::Full && !availability.is_stuck();
-        // If all members shut down together, the handover must still be tried. Its failure is what makes a leader keep
-        // and save its data outside the log.
+        // If all members shut down together, the handover must still be tried. Its failure is what lets a leader stop
+        // without waiting for a successor.
         let is_staying = !availability.is_stopping || self.placement.draining;
         self.is_connected(member) && has_space && is_staying && !availability.is_repairing
     }

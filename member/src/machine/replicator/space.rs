@@ -157,7 +157,6 @@ impl Replicator {
         }
         if has_changed {
             log_memory_change(is_short, used);
-            turn.output(Output::ShortOfMemory(is_short));
         }
         if has_changed || is_short {
             space.review_at = Some(turn.now);

@@ -43,7 +43,7 @@ use crate::placement;
 /// What the replicas of the data groups are made from.
 pub(crate) struct Factory {
     pub(crate) protocols: Protocols,
-    /// Whether leaders have data outside the log, which is copied before a planned transfer.
+    /// Whether a store serves under the leader's lease, and so needs a handover before a planned transfer.
     pub(crate) is_leased: bool,
     /// The free disk space below which a disk counts as low, up to a quarter of its size.
     pub(crate) free_bytes_min: u64,

@@ -63,7 +63,7 @@ impl Group {
         self.established && !self.applied.is_fenced
     }
 
-    /// Notifies the replicator if the fence has changed, because data outside the log is served under its lease.
+    /// Notifies the replicator if the fence has changed, because some clients are served under its lease.
     pub(in super::super) fn report_fence(&mut self, turn: &mut Turn<'_>) {
         let is_raised = self.applied.is_fenced;
         if self.is_fence_reported != is_raised {

@@ -1,8 +1,8 @@
 //! The leader's term as the stores see it, and the preparation of commands before they are proposed.
 //!
 //! To prepare an operation, its store may replace it with one that includes what only the leader knows. The cache, for
-//! example, locks unreplicated keys and adds their values. `conclude` later notifies the store that the command has
-//! ended, so that it can release them. A leader is established once it has applied the log that it had at its election.
+//! example, runs a transaction's scripts and adds their writes. `conclude` later notifies the store that the command
+//! has ended. A leader is established once it has applied the log that it had at its election.
 //!
 //! ```text
 //! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower

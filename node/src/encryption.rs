@@ -90,6 +90,7 @@ pub(crate) fn is_encrypted(start: &[u8]) -> bool {
 }
 
 /// Whether this error of the reader from [`Identities::open`] means that the file is [`CORRUPT`].
+#[cfg(any(feature = "cli", feature = "age"))]
 pub(crate) fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }

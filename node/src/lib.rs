@@ -39,8 +39,6 @@
 // | `admin`         | the admin API, the health checks and the metrics
 // | `traces`        | exporting traces over OTLP
 
-#![cfg_attr(not(feature = "cli"), allow(dead_code, reason = "shared modules have parts that only the commands use"))]
-
 mod admin;
 mod all_stores;
 mod backup;

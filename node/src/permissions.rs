@@ -166,6 +166,7 @@ impl Permissions {
 }
 
 /// Returns the access, the option that grants it, and that option's value.
+#[cfg(feature = "cli")]
 pub(crate) fn describe(Permission { perm_type, key, range_end }: &Permission) -> [String; 3] {
     let access = match *perm_type {
         Kind::READ if key.starts_with(PRODUCE.key.as_bytes()) => "write",

@@ -2,6 +2,7 @@
 
 /// A phase, with the total of its work.
 #[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only progress bars read the totals"))]
 pub(crate) enum Phase {
     ListingArchive,
     Importing { bytes: u64 },

@@ -33,18 +33,22 @@ pub(crate) enum ConfigError {
     BadSource { origin: Origin, reason: String },
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
     #[error("{key} ({origin}) applies only to `triune start`; `triune dev` configures its members itself")]
+    #[cfg(feature = "cli")]
     NotInDev { key: &'static str, origin: Origin },
     /// Name a command, or leave out the `--`.
     #[error("a command must follow `--`, as in `triune dev -- pytest`")]
+    #[cfg(feature = "cli")]
     NoCommand,
     /// Leave it out, or run one member.
     #[error("{key} ({origin}) is the address of one member; add --members 1")]
+    #[cfg(feature = "cli")]
     NeedsOneMember { key: &'static str, origin: Origin },
     /// Leave it out, or run `dev` without a command and without `--free-ports`.
     #[error(
         "{key} ({origin}) cannot be used with a command or --free-ports, which use free ports on 127.0.0.1 and a \
          directory in TMPDIR"
     )]
+    #[cfg(feature = "cli")]
     NotInThrowaway { key: &'static str, origin: Origin },
     /// Protect the port, listen on loopback, or confirm that the network is trusted.
     #[error(

@@ -46,15 +46,13 @@ pub(crate) fn find(path: &str) -> Option<&'static Key> {
 }
 
 /// The environment variable of a key.
+#[cfg(feature = "cli")]
 pub(crate) fn variable(key: &Key) -> String {
-    variable_of_flag(key.flag)
-}
-
-pub(super) fn variable_of_flag(flag: &str) -> String {
-    format!("TRIUNE_{}", flag.replace('-', "_").to_uppercase())
+    format!("TRIUNE_{}", key.flag.replace('-', "_").to_uppercase())
 }
 
 /// What `--help` calls the value of a key.
+#[cfg(any(feature = "cli", feature = "testing"))]
 pub(crate) fn value_name(key: &Key) -> &'static str {
     match (key.value_name, key.default) {
         ("", "true" | "false") => "BOOL",
@@ -64,6 +62,7 @@ pub(crate) fn value_name(key: &Key) -> &'static str {
 }
 
 /// The heading under which `--help` lists a key.
+#[cfg(any(feature = "cli", feature = "testing"))]
 pub(crate) fn heading(key: &Key) -> &'static str {
     match key.path.split('.').next() {
         Some("etcd") => "Key-value store",

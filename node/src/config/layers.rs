@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use triune_member::settings::{Key, Text};
 
 use super::error::ConfigError;
-use super::keys::{self, KEYS};
+use super::keys;
 use super::origin::Origin;
 
 /// A value as written.
@@ -31,6 +31,7 @@ impl Layers {
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.
+    #[cfg(feature = "cli")]
     pub(crate) fn read(
         file: Option<PathBuf>,
         environment: impl Iterator<Item = (String, String)>,
@@ -42,7 +43,7 @@ impl Layers {
         }
         let environment: BTreeMap<String, String> =
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
-        for key in KEYS.iter() {
+        for key in keys::KEYS.iter() {
             if let Some(text) = environment.get(&keys::variable(key)) {
                 layers.insert(key, text.clone(), Origin::Environment);
             }
@@ -65,6 +66,7 @@ impl Layers {
     }
 
     /// Changes the text of a key if it is set, and keeps its origin.
+    #[cfg(feature = "cli")]
     pub(super) fn replace_text(&mut self, path: &str, text: &str) {
         if let Some(written) = self.values.get_mut(path) {
             text.clone_into(&mut written.text);
@@ -72,6 +74,7 @@ impl Layers {
     }
 
     /// Sets a key as if its flag had been given.
+    #[cfg(feature = "cli")]
     pub(crate) fn set_flag(&mut self, path: &'static str, text: String) {
         self.values.insert(path, Written { text, origin: Origin::Flag });
     }

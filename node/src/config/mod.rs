@@ -28,8 +28,7 @@ mod warnings;
 pub(crate) use archive::ArchiveUrl;
 pub use embedded::Config;
 pub(crate) use listener::{Api, Listener, connectable};
-pub(crate) use origin::Origin;
-pub(crate) use resolve::{Dev, Resolved, Setting};
+pub(crate) use resolve::Resolved;
 pub(crate) use sections::{PeerTransport, parse_name};
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use warnings::memory_warnings;
@@ -40,6 +39,7 @@ pub(crate) use self::{
     error::ConfigError,
     layers::Layers,
     listener::parse_bind,
-    resolve::check_distinct,
+    origin::Origin,
+    resolve::{Dev, Setting, check_distinct},
     sections::{InitialMember, LogFormat, log_level as parse_log_level, parse_members},
 };

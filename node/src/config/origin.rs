@@ -11,8 +11,10 @@ pub(crate) enum Origin {
     /// The file given by `--config`.
     File(PathBuf),
     /// A `TRIUNE_*` variable.
+    #[cfg(feature = "cli")]
     Environment,
     /// The command line.
+    #[cfg(feature = "cli")]
     Flag,
     /// The [`Config`](crate::Config) of a program that embeds the member.
     Program,
@@ -23,7 +25,9 @@ impl fmt::Display for Origin {
         match self {
             Self::Default => f.write_str("default"),
             Self::File(path) => write!(f, "{}", path.display()),
+            #[cfg(feature = "cli")]
             Self::Environment => f.write_str("environment"),
+            #[cfg(feature = "cli")]
             Self::Flag => f.write_str("flag"),
             Self::Program => f.write_str("Config"),
         }

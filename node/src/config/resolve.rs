@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+#[cfg(feature = "cli")]
 use std::path::{Path, PathBuf};
 
 use triune_listener::HostPort;
@@ -82,6 +83,7 @@ impl Resolved {
     ///
     /// # Errors
     /// Reports the first invalid setting.
+    #[cfg(feature = "cli")]
     pub(crate) fn start(layers: &Layers) -> Result<Self, ConfigError> {
         Self::of_member(Texts { layers, defaults: Vec::new() }, &Listener::ALL)
     }
@@ -98,6 +100,7 @@ impl Resolved {
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
+    #[cfg(feature = "cli")]
     pub(crate) fn settings(&self) -> &[Setting] {
         &self.settings
     }
@@ -250,6 +253,7 @@ impl Resolved {
 
 impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
+    #[cfg(feature = "cli")]
     pub(crate) const MEMBERS_MAX: u16 = 5;
     /// The settings for which a directory under the root stands in for object storage by default, and the directories'
     /// names.
@@ -347,11 +351,13 @@ impl Dev {
     }
 
     /// Returns the [`Self::root`] that these layers select.
+    #[cfg(feature = "cli")]
     pub(crate) fn root_in(layers: &Layers) -> &str {
         layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text)
     }
 
     /// Returns the path of one of the [`Self::DIRS`].
+    #[cfg(feature = "cli")]
     pub(crate) fn dir_under(root: &str, name: &str) -> PathBuf {
         std::path::absolute(Path::new(root).join(name)).unwrap_or_default()
     }

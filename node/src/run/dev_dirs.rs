@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use triune_member::host::{End, lock, lock_any_format};
 use triune_storage::layout::{DEV_MARKER, GROUPS, IDENTITY, LOCK};
 
+use super::dev_marker::is_marked;
 use crate::config::{Dev, Origin, Resolved, Setting};
 
 /// Creates and marks the members' directories, and the default bucket and archive. With `--fresh`, empties them first.
@@ -68,25 +69,10 @@ pub(crate) fn are_usable(dev: &Dev) -> bool {
     dev.members.iter().all(|member| check(&member.node.data_dir, dev).is_ok())
 }
 
-/// Fails if `dir` belongs to `triune dev`.
-pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
-    ensure!(
-        !is_marked(dir),
-        "data directory {} belongs to `triune dev`, which deletes it with --fresh; choose another --data-dir, or delete \
-         the file {DEV_MARKER} in it to take it over",
-        dir.display()
-    );
-    Ok(())
-}
-
 /// Returns the contents of the marker: each member's name and peer address.
 fn marker_text(dev: &Dev) -> String {
     let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer_port().advertise));
     members.collect::<Vec<_>>().join(", ")
-}
-
-fn is_marked(dir: &Path) -> bool {
-    dir.join(DEV_MARKER).is_file()
 }
 
 /// Fails unless `dev` may use `dir`. It changes nothing.

@@ -7,9 +7,11 @@ pub(crate) mod assembly;
 pub(crate) mod dev;
 #[cfg(feature = "cli")]
 pub(crate) mod dev_command;
+#[cfg(feature = "cli")]
 pub(crate) mod dev_dirs;
 #[cfg(feature = "cli")]
 mod dev_examples;
+mod dev_marker;
 #[cfg(feature = "cli")]
 pub(crate) mod dev_throwaway;
 #[cfg(feature = "cli")]

@@ -10,6 +10,7 @@ pub(super) struct OpenFiles(u64);
 
 impl OpenFiles {
     /// Raises the soft limit to the hard limit, and divides it between the members of this process.
+    #[cfg(feature = "cli")]
     pub(super) fn raise(members: usize) -> Self {
         process::raise_open_files_max(u64::MAX);
         Self(process::open_files_max().unwrap_or(u32::MAX.into()) / members as u64)

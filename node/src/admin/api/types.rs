@@ -16,11 +16,13 @@ pub(crate) mod path {
     pub(crate) const STATUS: &str = "/api/status";
     pub(crate) const AUDIT: &str = "/api/audit";
     pub(crate) const CLUSTER_NAME: &str = "/api/cluster-name";
+    #[cfg(feature = "cli")]
     pub(crate) const LOG_LEVEL: &str = "/api/log-level";
     pub(crate) const UPGRADE: &str = "/api/upgrade";
     pub(crate) const UPGRADE_FINISH: &str = "/api/upgrade/finish";
     pub(crate) const GROUPS: &str = "/api/groups";
     /// [`GROUPS`], with every change that was acknowledged before the request. It needs a leader.
+    #[cfg(feature = "cli")]
     pub(crate) const GROUPS_LINEARIZABLE: &str = "/api/groups?linearizable=true";
     pub(crate) const GROUPS_GROW: &str = "/api/groups/grow";
     pub(crate) const GROUPS_THROTTLE: &str = "/api/groups/throttle";
@@ -51,6 +53,7 @@ pub(crate) struct ErrorBody {
 
 /// The log level of the serving member.
 #[derive(Debug, Deserialize, Serialize)]
+#[cfg(feature = "cli")]
 pub(crate) struct Levels {
     /// The effective level.
     pub(crate) level: String,
@@ -61,6 +64,7 @@ pub(crate) struct Levels {
 /// A change of the log level.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
+#[cfg(feature = "cli")]
 pub(crate) struct NewLevel {
     /// As for `--log-level`. `None` returns to the settings.
     pub(crate) level: Option<String>,

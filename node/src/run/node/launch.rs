@@ -11,7 +11,7 @@ use triune_transport::ClusterId;
 use super::Node;
 use crate::config::Resolved;
 use crate::run::assembly::{Assembled, Plan, assemble};
-use crate::run::{dev_dirs, standby};
+use crate::run::{dev_marker, standby};
 
 impl Node {
     /// Assembles the member. A standby first follows its archive until it is promoted.
@@ -34,7 +34,7 @@ impl Node {
 
 /// Rejects a directory of `triune dev`, and warns if peers are sent to an address on which the member does not listen.
 pub(in crate::run) fn preflight(config: &Resolved) -> anyhow::Result<()> {
-    dev_dirs::reject_marked(&config.node.data_dir)?;
+    dev_marker::reject_marked(&config.node.data_dir)?;
     // Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
     let port = config.peer_port();
     if port.addr.ip().is_loopback() && !port.advertise.is_loopback() {

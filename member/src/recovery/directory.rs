@@ -7,7 +7,6 @@ use std::path::Path;
 
 use triune_storage::{Identity, IdentityError, layout};
 
-use super::restore::{FORMAT_LABEL, MARKER};
 use crate::error::OlderFormat;
 
 /// Reads the format from the files `identity` and `restored`. A restored directory has no identity until it starts.
@@ -28,3 +27,7 @@ pub fn check_format(dir: &Path) -> Result<(), OlderFormat> {
     let format = first_line.strip_prefix(FORMAT_LABEL).and_then(|number| number.parse().ok());
     OlderFormat::check(format.unwrap_or(0))
 }
+
+/// The file in which a restore records its progress. Its first line is [`FORMAT_LABEL`] and a cluster version.
+pub(super) const MARKER: &str = "restored";
+pub(super) const FORMAT_LABEL: &str = "format ";

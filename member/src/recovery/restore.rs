@@ -24,8 +24,9 @@ use triune_consensus::Configuration;
 use triune_storage::{Disk, DiskError, FileDisk, Identity, LockError, OpenMode, OrderedStore, StoreError, layout};
 use triune_transport::{ClusterId, GroupId, NodeId};
 
+use super::StartError;
 use super::archive::Manifest;
-use super::{StartError, check_format};
+use super::directory::{FORMAT_LABEL, MARKER, check_format};
 use crate::api::FIRST_GROUP;
 use crate::error::{BoxError, OlderFormat, StateError, with_causes};
 use crate::format::restore::{self, Rewind};
@@ -327,8 +328,6 @@ fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
 
 pub(super) const STANDBY_FILE: &str = "standby";
 pub(super) const SPOOL: &str = "spool";
-pub(super) const MARKER: &str = "restored";
-pub(super) const FORMAT_LABEL: &str = "format ";
 const PROMOTED_LABEL: &str = " promoted";
 const DATA_LABEL: &str = " data ";
 /// What [`layout::retire`] calls the directories it makes.

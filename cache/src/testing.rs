@@ -1,6 +1,6 @@
 //! The parts below the server, for tests, fuzzers and simulators (feature `testing`). They can change in any release.
 //!
-//! [`Durable`] is one replica of the durable class, without a member or a log around it.
+//! [`Durable`] is one replica of a group's keys, without a member or a log around it.
 //!
 //! [`Keyspace`] runs Redis commands in memory. It opens no socket and reads no clock.
 //! The caller passes in bytes and the time, and gets bytes back.
@@ -22,8 +22,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`server::Server`] is the whole Redis server in the same style. A command on a durable database, or on a key of
-//! another member, produces an effect that the caller executes.
+//! [`server::Server`] is the whole Redis server in the same style. A command on keys produces an effect
+//! that the caller executes.
 //!
 //! ```
 //! use triune_cache::partition::StepResult;

@@ -1,4 +1,4 @@
-//! The Redis server that clients talk to. It passes their commands to the memory class or the durable class.
+//! The Redis server that clients talk to. It passes their commands to the log, or to a group's owner.
 //!
 //! | path | contents |
 //! |---|---|

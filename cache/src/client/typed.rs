@@ -43,7 +43,7 @@ pub struct Client {
 /// # }
 /// ```
 ///
-/// A read sees every write that any member has acknowledged. A memory database loses its keys if the leader fails.
+/// A read sees every write that any member has acknowledged.
 ///
 /// # Cancel safety
 /// Every future can be dropped. A write that is dropped, or fails with [`ErrorKind::OutcomeUnknown`], takes effect once

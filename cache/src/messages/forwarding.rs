@@ -233,7 +233,7 @@ impl From<WireStepResult> for StepResult {
     }
 }
 
-/// The durable keys at which blocked commands may continue.
+/// The keys at which blocked commands may continue.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ReadyKeys {
     /// Empty if there are too many to list.

@@ -40,7 +40,7 @@ pub(crate) struct Boundary {
     pub(crate) kind: i32,
     #[prost(uint64, tag = "2")]
     pub(crate) owner_number: u64,
-    /// In a data group, the durable keyspace's count of changes at this boundary. If it differs between an end and the next
+    /// In a data group, the keyspace's count of changes at this boundary. If it differs between an end and the next
     /// start, keyspace notifications are missing.
     #[prost(uint64, tag = "3")]
     pub(crate) change_count: u64,

@@ -52,7 +52,7 @@ pub(crate) enum ToOwner {
     /// A durable request for a data group. It gets exactly one [`Response`], unless the term ends.
     #[prost(message, tag = "44")]
     Request(Request),
-    /// Starts or stops [`ToClients::Ready`], which a member needs while it has commands that block on durable keys.
+    /// Starts or stops [`ToClients::Ready`], which a member needs while it has commands that block on keys.
     #[prost(bool, tag = "45")]
     AwaitKeys(bool),
 }
@@ -81,7 +81,7 @@ pub(crate) enum ToClients {
     Response(Response),
     #[prost(message, tag = "47")]
     Ready(ReadyKeys),
-    /// A transaction has released durable keys, for which requests may wait.
+    /// A transaction has released keys, for which requests may wait.
     #[prost(message, tag = "48")]
     Released(()),
     /// The newest layout that the owner's member knows.

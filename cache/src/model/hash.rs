@@ -1,6 +1,6 @@
 //! The seeded hash function and the random number generator.
 //!
-//! Both decide which member `SPOP` removes from a durable set. They are part of the log format and must not change,
+//! Both decide which member `SPOP` removes from a set. They are part of the log format and must not change,
 //! which is why they do not come from the standard library.
 
 /// SipHash-1-3 (Aumasson and Bernstein, 2012). Without the seed, a client cannot choose keys that collide.

@@ -8,7 +8,7 @@
 //! | `resp/` | the wire protocol: a parser for requests and a writer for replies |
 //! | `command/` | the command table: the only source of names, arity, flags and key positions |
 //! | `families/` | the data commands, one file per family |
-//! | `keyspace/` | the databases of one class, with expiry, eviction and versions |
+//! | `keyspace/` | the databases of one group, with expiry, eviction and versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens |
 //! | `databases.rs` | the numbers of the databases |

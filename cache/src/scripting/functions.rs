@@ -1,4 +1,4 @@
-//! `FUNCTION`. The catalog is one hidden durable key in group 0, and changes as if a script had written it.
+//! `FUNCTION`. The catalog is one hidden key in group 0, and changes as if a script had written it.
 //!
 //! The catalog contains all function libraries. The commands run in a round, like scripts.
 

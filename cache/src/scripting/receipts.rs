@@ -1,4 +1,4 @@
-//! Deduplicates retries of durable jobs with receipts, and bounds their memory.
+//! Deduplicates retries of jobs with receipts, and bounds their memory.
 //!
 //! A receipt is a hidden key, one per connection, that commits with a job's writes and holds its sequence number and
 //! reply. If the job is resent after a failover, the new owner returns that reply and runs nothing.

@@ -1,4 +1,4 @@
-//! The durable class: a keyspace that is driven by a replicated log.
+//! A keyspace that is driven by a replicated log.
 //!
 //! | directory | contents |
 //! |---|---|

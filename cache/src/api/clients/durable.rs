@@ -90,7 +90,7 @@ impl Clients {
         self.tracking.on_durable_changes(keys);
     }
 
-    /// Notifies trackers and blocked commands that a snapshot may have changed any durable key. The entries that it
+    /// Notifies trackers and blocked commands that a snapshot may have changed any key. The entries that it
     /// replaces may have had messages and keyspace notifications.
     pub(crate) fn on_durable_installed(&mut self) {
         self.on_publication_gap();

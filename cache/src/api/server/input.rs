@@ -58,13 +58,13 @@ pub enum Input {
     Durable(u64, DurableResult),
     /// Like `Durable`, from a shell that has measured the stages of the request.
     TimedDurable(u64, DurableResult, Stages),
-    /// Blocked commands may continue at these durable keys of the group. `None` means too many to list.
+    /// Blocked commands may continue at these keys of the group. `None` means too many to list.
     DurableReady(GroupId, Option<Vec<ReadyKey>>),
-    /// A transaction has released durable keys in this group, for which requests may wait.
+    /// A transaction has released keys in this group, for which requests may wait.
     DurableReleased(GroupId),
-    /// A snapshot has replaced the durable keys of group 0, so any of them may have changed.
+    /// A snapshot has replaced the keys of group 0, so any of them may have changed.
     DurableInstalled,
-    /// This member has applied changes of durable keys. They should precede the result of the request that made them.
+    /// This member has applied changes of keys. They should precede the result of the request that made them.
     DurableChanges(GroupId, ChangedKeys),
     /// The count of changes of this member's replica of a data group. It follows `DurableChanges`, and precedes `Begin`.
     ChangeCount(GroupId, u64),

@@ -184,7 +184,7 @@ impl Server {
         self.clients.router.needs_flush || !self.clients.router.effects.is_empty()
     }
 
-    /// Appends the pending effects to `out`. Messages for the same member share a frame, and durable commands share a
+    /// Appends the pending effects to `out`. Messages for the same member share a frame, and commands share a
     /// request, so call it once for many steps.
     pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
         self.clients.send_shared();

@@ -29,7 +29,7 @@ pub(super) struct Forwarded {
     /// The requests at this member's replica, by the number of their call here. Each has the caller on another member
     /// that waits for it, if any.
     pub(super) running: BTreeMap<u64, Option<Caller>>,
-    /// The other members that have commands which block on durable keys.
+    /// The other members that have commands which block on keys.
     waiting_members: BTreeSet<NodeId>,
     /// The members that have clients with `CLIENT TRACKING`.
     tracking_members: BTreeSet<NodeId>,

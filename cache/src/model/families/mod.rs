@@ -5,9 +5,9 @@
 //!
 //! 1. A function that returns an error has changed nothing. What it has written is discarded.
 //! 2. Arguments and types are checked in Redis' order, because the first error is the reply.
-//! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
+//! 3. A write depends only on the keyspace and the [`Context`]: it runs on every replica.
 //!
-//! A durable write has a limit on its work, because it delays the log. The work is estimated before the command runs. A
+//! A write has a limit on its work, because it delays the log. The work is estimated before the command runs. A
 //! function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything. Where the
 //! work depends on options or on the elements, the family has a function that counts them for the estimate.
 //!

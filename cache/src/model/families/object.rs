@@ -88,7 +88,7 @@ REFCOUNT <key>
 const MEMORY_HELP: &str = "\
 MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
 DOCTOR
-    Say how close each class is to maxmemory.
+    Say how close the keys are to maxmemory.
 STATS
     Return the memory of keys and of connections.
 USAGE <key> [SAMPLES <count>]

@@ -1,6 +1,6 @@
-//! Deleted values and databases of the durable class, whose memory and rows are freed later.
+//! Deleted values and databases, whose memory and rows are freed later.
 //!
-//! Durable databases are saved as rows: one for each key, each element of a collection, and each fragment of a long
+//! Databases are saved as rows: one for each key, each element of a collection, and each fragment of a long
 //! string. The store runs `Garbage::free` on another thread, and then deletes a slice of the rows in each flush.
 //!
 //! A deletion only makes rows dead, which takes constant time:

@@ -1,4 +1,4 @@
-//! Collects what has changed in a durable keyspace since its rows were last taken, and keeps its digest.
+//! Collects what has changed in a keyspace since its rows were last taken, and keeps its digest.
 //!
 //! A row is encoded when it changes, while its entry is in the processor's cache. Taking the rows then does not pause
 //! the clients. A key that changes again overwrites its row. There are two exceptions, which are encoded when they are

@@ -79,7 +79,7 @@ use crate::model::value::{Element, Hash};
 
 /// Redis' default `stream-node-max-entries`.
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
-/// The size to which a durable string can grow. It may be saved in one row with its key, and that row must fit into one
+/// The size to which a string can grow. It may be saved in one row with its key, and that row must fit into one
 /// message when a snapshot is sent.
 pub(crate) const DURABLE_STRING_BYTES_MAX: usize = 64 << 20;
 
@@ -114,7 +114,7 @@ pub struct Keyspace {
     pub(crate) in_script: bool,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
-    /// The maximum work that a durable write may take, in the unit of [`Budget`](crate::Budget). Work is an estimate of
+    /// The maximum work that a write may take, in the unit of [`Budget`](crate::Budget). Work is an estimate of
     /// the time for which a command delays the log.
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
@@ -122,7 +122,7 @@ pub struct Keyspace {
     pub(crate) work_reserve: Cell<u64>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
-    /// The latest deadline of a key or a field that was hidden because it had expired. A durable read checks it to find
+    /// The latest deadline of a key or a field that was hidden because it had expired. A read checks it to find
     /// out whether its reply depends on an expiry that the log has not reached yet.
     pub(crate) hidden_deadline: Cell<Option<u64>>,
 }
@@ -140,7 +140,7 @@ pub struct Stats {
     pub expired: u64,
     /// Keys removed to make space.
     pub evicted: u64,
-    /// The memory of the marks of invalidated keys, or their limit during an overflow. Of several groups, the highest.
+    /// The memory of the marks of invalidated keys, or their limit during an overflow.
     pub mark_bytes: u64,
     /// Marks removed early to make space.
     pub dropped_marks: u64,
@@ -171,7 +171,7 @@ pub struct Watch {
     pub version: u64,
 }
 
-/// Whether a command writes. Only reads count as hits and misses, and a durable read must change nothing.
+/// Whether a command writes. Only reads count as hits and misses, and a read must change nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,

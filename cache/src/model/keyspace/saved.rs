@@ -1,4 +1,4 @@
-//! The rows of a durable keyspace: how they are taken after changes, and loaded after a restart.
+//! The rows of a keyspace: how they are taken after changes, and loaded after a restart.
 //!
 //! The keyspace's journal records what has changed. At each flush, the store calls `take_rows`.
 //!
@@ -72,7 +72,7 @@ pub(crate) struct Totals {
     wall_offset_ms: Option<i64>,
 }
 
-/// Rebuilds a durable keyspace from its rows in ascending order.
+/// Rebuilds a keyspace from its rows in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct RowLoader {
     /// The keyspace and its clock, once the header is read.
@@ -84,7 +84,7 @@ pub(crate) struct RowLoader {
 }
 
 impl Keyspace {
-    /// Creates an empty keyspace of the durable class.
+    /// Creates an empty keyspace for a replica.
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
         keyspace.accounting.journal = Some(Journal::new(digest, 0));

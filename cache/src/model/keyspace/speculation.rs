@@ -1,6 +1,6 @@
-//! Speculative execution: commands run on a durable keyspace, and all that they have done is then undone.
+//! Speculative execution: commands run on a keyspace, and all that they have done is then undone.
 //!
-//! The durable databases change only through the log. A script must still see its own writes before they are logged, so
+//! The databases change only through the log. A script must still see its own writes before they are logged, so
 //! it runs speculatively on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else
 //! that a command would change, or would report its changes to.
 //!

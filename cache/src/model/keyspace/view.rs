@@ -83,7 +83,7 @@ impl View<'_> {
 
     /// Charges `work` to the command, and fails if that exceeds its limit. Call it before changing anything.
     ///
-    /// A durable command delays the log, so its work is limited, and is estimated beforehand from the sizes of its
+    /// A command delays the log, so its work is limited, and is estimated beforehand from the sizes of its
     /// keys. This method is for what that estimate cannot foresee, such as the lookups of `SORT`.
     pub(crate) fn spend(&self, work: u64) -> Result {
         let left = self.work_reserve().checked_sub(work);

@@ -135,7 +135,7 @@ impl Parser {
     #[inline]
     fn bulk_header(&mut self, input: &[u8]) -> Result<Option<(usize, usize)>, ProtocolError> {
         let digit = |byte: u8| usize::from(byte - b'0');
-        // Nearly all arguments are short, and a durable command is parsed on every member.
+        // Nearly all arguments are short, and a command is parsed on every member.
         let short = match *input.get(self.parsed..).unwrap_or_default() {
             [b'$', a @ b'0'..=b'9', b'\r', _, ..] => (2, digit(a)),
             [b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => (3, 10 * digit(a) + digit(b)),

@@ -1,6 +1,6 @@
 //! The values that a key can hold.
 //!
-//! A [`Value`] is a string or a collection. The durable class saves each element of a collection as a [`Row`] in the
+//! A [`Value`] is a string or a collection. A replica saves each element of a collection as a [`Row`] in the
 //! member's state file, so that changing one element writes one row.
 //!
 //! 1. Everything observable about a value (order, size in bytes, random choices) depends only on its rows and the hash

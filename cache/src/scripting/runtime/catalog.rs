@@ -1,6 +1,6 @@
 //! Function libraries, as they are stored, listed and dumped. `cache/docs/formats.md` describes the encoding.
 //!
-//! The whole [`Catalog`] is one value in a hidden durable database, so it is replicated like a key.
+//! The whole [`Catalog`] is one value in a hidden database, so it is replicated like a key.
 
 use std::collections::BTreeSet;
 

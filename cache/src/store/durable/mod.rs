@@ -1,4 +1,4 @@
-//! The durable class: a keyspace as a replicated state machine.
+//! A keyspace as a replicated state machine.
 //!
 //! The log holds commands, not their effects. Effects would need a leader that runs commands ahead of the log and
 //! undoes its work after a lost election. Commands need none: any member proposes them, the log's sessions make them
@@ -54,7 +54,7 @@ use crate::model::number::parse_int;
 use crate::model::partition::Ownership;
 use crate::model::resp::Parser;
 
-/// One replica of the durable databases.
+/// One replica of a group's databases.
 #[derive(Debug)]
 pub struct Durable {
     keyspace: Keyspace,
@@ -62,7 +62,7 @@ pub struct Durable {
     clock_ms: Option<u64>,
     /// Whether an entry was applied since the last [`Self::take_rows`].
     has_new_rows: bool,
-    /// Which hash slots this log serves and which databases are durable, as the log itself has recorded it.
+    /// Which hash slots this log serves, as the log itself has recorded it.
     ownership: Ownership,
     /// The saved form of `ownership` and of an import in progress.
     slot_rows: SlotRows,

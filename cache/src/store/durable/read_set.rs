@@ -1,4 +1,4 @@
-//! Validates the read set of durable scripts.
+//! Validates the read set of scripts.
 //!
 //! Lua is not deterministic across members, so replicas never run it. The leader executes scripts speculatively and
 //! replicates their writes with a [`ReadSet`]. Replicas validate it before they apply the writes. This is optimistic

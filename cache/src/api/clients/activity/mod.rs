@@ -2,10 +2,6 @@
 //!
 //! A command is recorded once, when it has its reply. Its duration includes the time at another member or in the log.
 //! Blocking and paused commands do not count their wait.
-//!
-//! The hot path, which runs commands on local memory-class keys, adds no clock reads. It reads the clock before and
-//! after each sequence of commands anyway, to check its lease. Quick commands (short string commands) are only counted,
-//! and share the time between those two readings.
 
 mod batches;
 mod changes;

@@ -1,7 +1,6 @@
 //! `HELLO`, `AUTH`, `SELECT`, `PING` and the other commands that concern only the connection.
 //!
-//! `WAITAOF` depends on the class of the selected database. On the cluster port, the client's database 0 is
-//! `initial_db`.
+//! On the cluster port, the client's database 0 is `initial_db`.
 
 use super::client::client_name;
 use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, text_field};
@@ -39,7 +38,7 @@ impl Clients {
                 out.bulk((self.router.time.wall_time_ms() % 1000 * 1000).to_string().as_bytes());
             }
             ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
-            // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
+            // There are no replicas in Redis' sense. A write has reached a quorum before its reply.
             ("wait", [replicas, timeout_ms]) => {
                 integer(replicas)?;
                 integer(timeout_ms)?;

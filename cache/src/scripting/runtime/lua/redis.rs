@@ -152,7 +152,7 @@ fn set_protocol(args: Args<'_>) -> Result<MultiValue> {
     Ok(MultiValue::new())
 }
 
-/// `redis.set_repl` only checks its argument. Every durable write is logged, because replicas must not differ.
+/// `redis.set_repl` only checks its argument. Every write is logged, because replicas must not differ.
 fn set_replication(args: Args<'_>) -> Result<MultiValue> {
     match args.integer_or(0, 0) {
         // The function takes one argument. The wrong number in the text is Redis' own.

@@ -37,6 +37,7 @@ fn to_owner() -> Vec<Vec<u8>> {
         call: 1,
         action: Action::Write.into(),
         batch: batch(),
+        is_resent: true,
         context: Some(Box::new(context)),
         layout_version: 5,
     };
@@ -70,7 +71,6 @@ fn to_clients() -> Vec<Vec<u8>> {
         ends: vec![5],
         versions: vec![2],
         usage: Some(Box::new(usage)),
-        has_published: true,
         layout_version: 3,
         report: Some(Box::new(report)),
     };

@@ -3,7 +3,6 @@
 //! `settings` and `shell` contain the types that the shell sees. The others travel over the links between
 //! members.
 
-mod coherence;
 mod forwarding;
 #[cfg(test)]
 mod golden;
@@ -11,12 +10,12 @@ mod pubsub;
 mod scripts;
 mod settings;
 mod shell;
+mod tracking;
 mod txn_calls;
 mod wire;
 
 use triune_transport::{GroupId, Nanos};
 
-pub(crate) use self::coherence::{Changes, TrackerId};
 pub(crate) use self::forwarding::{ReadyKeys, Request, Response, Usage};
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
@@ -29,6 +28,7 @@ pub use self::shell::{
     Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
     Leases, Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
+pub(crate) use self::tracking::{Changes, TrackerId};
 pub use self::txn_calls::TxnCall;
 #[cfg(feature = "testing")]
 pub use self::txn_calls::TxnResult;

@@ -56,6 +56,8 @@ pub(crate) enum BoundaryKind {
     LateStart = 2,
     /// This owner publishes nothing more.
     End = 3,
+    /// The publications that follow may repeat some of the previous owner.
+    Repeat = 4,
 }
 
 /// The entries that a message matches: first its channel, then the patterns.

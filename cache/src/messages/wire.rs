@@ -10,10 +10,10 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
-use super::coherence::Changes;
 use super::forwarding::{ReadyKeys, Request, Response, Usage};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotification};
+use super::tracking::Changes;
 use crate::model::partition::Layout;
 use crate::{Batch, Command, Parser, Stats};
 
@@ -99,6 +99,9 @@ pub(crate) struct Job {
     pub(crate) action: i32,
     #[prost(message, required, tag = "3")]
     pub(crate) batch: Batch,
+    /// Whether an earlier owner may have delivered the messages of these commands.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_resent: bool,
     /// Set if the batch has scripts. Otherwise it has only `PUBLISH` and `PUBSUB`.
     #[prost(message, optional, boxed, tag = "40")]
     pub(crate) context: Option<Box<Context>>,
@@ -155,9 +158,6 @@ pub(crate) struct Reply {
     pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(crate) usage: Option<Box<Usage>>,
-    /// Whether the job has run `PUBLISH` outside a script, and would publish again if it were resent.
-    #[prost(bool, tag = "7")]
-    pub(crate) has_published: bool,
     /// With [`Status::TryAgain`], the version of the last slot layout in the group's log. Otherwise 0.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,

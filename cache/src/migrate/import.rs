@@ -27,7 +27,7 @@ pub struct Import {
     /// Any member's plain Redis port.
     pub triune: Server,
     /// The databases to import, each with its number in Triune. If it is empty, all are imported and keep their numbers,
-    /// which must be those of databases.
+    /// which must be from 0 to 15.
     pub databases: BTreeMap<u64, u8>,
     /// What happens to the keys that these databases have in Triune.
     pub existing: Existing,

@@ -1,6 +1,6 @@
 //! Splits a command with many elements into several short ones that have the same effect.
 //!
-//! A database rejects a very large command, and a long one delays the cluster's log. The parts are not atomic.
+//! Triune rejects a very large command, and a long one delays the cluster's log. The parts are not atomic.
 //! That does no harm, because no client uses the databases before the import ends.
 
 use super::{Error, Sink};

@@ -10,7 +10,7 @@
 //! | `families/` | the data commands, one file per family |
 //! | `keyspace/` | the databases of one group, with expiry, eviction and versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
-//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens |
+//! | `deadlines.rs`, `fill.rs`, `timed_map.rs` | expiry and fill tokens |
 //! | `databases.rs` | the numbers of the databases |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |

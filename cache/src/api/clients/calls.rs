@@ -46,8 +46,14 @@ impl Clients {
             self.counters.forwarded += 1;
         }
 
-        let job =
-            Job { call, action: action.into(), batch, layout_version: self.router.layout.version, ..Job::default() };
+        let job = Job {
+            call,
+            action: action.into(),
+            batch,
+            is_resent: writes && conn.pending.may_have_published,
+            layout_version: self.router.layout.version,
+            ..Job::default()
+        };
         self.router.send_to_owner(conn.pending.group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
@@ -289,10 +295,12 @@ impl Clients {
             if let Progress::AtOwner(sent) = conn.progress
                 && conn.pending.group == group
             {
-                // The write may have run, so it can no longer be rejected. A script's retry finds its receipt. `PUBLISH` runs
-                // again, and subscribers that may have its message already are disconnected by then.
+                // The write may have run, so it can no longer be rejected. A script's retry finds its receipt, and `PUBLISH`
+                // runs again.
                 if sent.writes {
                     conn.pending.in_doubt = true;
+                    // The reply to a job that has published precedes the owner's `End`.
+                    conn.pending.may_have_published |= !clients.ended_owners.contains_key(&group);
                     conn.pending.overdue = false;
                 }
                 clients.retry_call(conn);

@@ -85,6 +85,8 @@ pub(crate) struct Clients {
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
     /// For each group that is between two owners, the last boundary of the one whose publications have all arrived.
     ended_owners: BTreeMap<GroupId, Boundary>,
+    /// Whether subscribers may have stayed connected through a change of owner.
+    has_carried_subscribers: bool,
     /// The groups that have become active while this member had subscribers, until their owner's first boundary.
     new_groups: BTreeMap<GroupId, NewGroup>,
     /// The groups that have lost all slots while this member had subscribers, each with the call of an empty read. Its reply
@@ -127,6 +129,7 @@ impl Clients {
             pause: None,
             subscribers: BTreeMap::new(),
             ended_owners: BTreeMap::new(),
+            has_carried_subscribers: false,
             new_groups: BTreeMap::new(),
             draining_groups: BTreeMap::new(),
             lost_groups: Vec::new(),

@@ -72,6 +72,8 @@ pub(crate) struct PendingCommand {
     /// Whether this write, or a part of it, may have run. It can then not be rejected, because an error means no
     /// effect.
     pub(super) in_doubt: bool,
+    /// Whether the owner of an earlier attempt may have delivered the command's messages.
+    pub(super) may_have_published: bool,
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,
     pub(super) stage: Stage,

@@ -204,7 +204,9 @@ impl Clients {
             (BoundaryKind::End, _) => {
                 self.ended_owners.insert(group, boundary);
             }
-            (BoundaryKind::Start, Some(end)) if follows(end) => {}
+            (BoundaryKind::Start, Some(end)) if follows(end) => self.has_carried_subscribers = true,
+            // Only they can have the messages of the previous owner.
+            (BoundaryKind::Repeat, None) if !self.has_carried_subscribers => {}
             // The previous owner's subscribers are closed already. All others have subscribed at this one.
             (BoundaryKind::Start | BoundaryKind::LateStart, None) => {}
             _ => self.on_publication_gap(),
@@ -218,8 +220,9 @@ impl Clients {
         }
     }
 
-    /// Closes the subscribers, because a message from an owner or from the log may be lost.
+    /// Closes the subscribers, because a message from an owner or from the log may be lost or repeated.
     pub(crate) fn on_publication_gap(&mut self) {
+        self.has_carried_subscribers = false;
         self.new_groups.clear();
         self.draining_groups.clear();
         self.close_subscribers(|name| !is_local(name));

@@ -124,9 +124,9 @@ impl Clients {
             call,
             action: Action::Write.into(),
             batch,
+            is_resent: conn.pending.may_have_published,
             context,
             layout_version: self.router.layout.version,
-            ..Job::default()
         };
         if self.router.by_group[group].owner.is_none() {
             self.counters.forwarded += 1;

@@ -371,7 +371,12 @@ impl Owner {
             return Some(job);
         }
         let reply = match self.placement_of(&job) {
-            Placement::Here => Reply { has_published: job.action() == Action::Write, ..self.run_batch(&job.batch) },
+            Placement::Here => {
+                if job.is_resent {
+                    self.announce_repeat();
+                }
+                self.run_batch(&job.batch)
+            }
             Placement::Arriving => return Some(job),
             Placement::Elsewhere => self.redirection(),
         };

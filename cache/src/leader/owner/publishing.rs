@@ -10,8 +10,9 @@
 //! 1. After `Start`, a member gets every publication of this owner that matches its subscriptions. A backlog keeps them
 //!    for the members that have not registered yet.
 //! 2. No command whose publications would follow `End` takes effect.
-//! 3. `End` is sent only when the members have the replies to their `PUBLISH` commands. A member without a reply sends
-//!    the command to the next owner, and a subscriber that stayed connected would get the message twice.
+//! 3. A member that has neither the reply to a job nor `End` resends the job to the next owner, although other members
+//!    may have both its messages and `End`. So `Repeat` precedes the messages of such a job, and no connection gets one
+//!    twice.
 //!
 //! A planned handover waits for `End` to arrive, so it disconnects no subscriber. An owner that crashes sends none.
 
@@ -34,8 +35,8 @@ pub(super) struct Publishing {
     /// All publications of this owner, while any member is awaited.
     backlog: Vec<Publication>,
     backlog_bytes: usize,
-    /// Whether a link has a reply to `PUBLISH` that its member has not acknowledged.
-    has_unacknowledged_reply: bool,
+    /// Whether this owner has published what an earlier one may have published too.
+    has_repeated: bool,
     pub(super) has_ended: bool,
 }
 
@@ -78,8 +79,15 @@ impl Owner {
         self.publishing.has_ended && self.outbox.is_empty()
     }
 
-    pub(crate) fn set_has_unacknowledged_reply(&mut self, has_reply: bool) {
-        self.publishing.has_unacknowledged_reply = has_reply;
+    /// Warns the members once before the messages of a [resent](crate::messages::Job::is_resent) job (invariant 3).
+    pub(super) fn announce_repeat(&mut self) {
+        if self.publishing.has_repeated {
+            return;
+        }
+        self.publishing.has_repeated = true;
+        for node in self.publishing.started.clone() {
+            self.send_boundary(node, BoundaryKind::Repeat);
+        }
     }
 
     /// Sends a publication once the lease is confirmed. Returns the number of subscriptions that it matches.
@@ -120,6 +128,9 @@ impl Owner {
             self.publishing.started.insert(node);
             if self.publishing.awaited.remove(&node) {
                 self.send_boundary(node, BoundaryKind::Start);
+                if self.publishing.has_repeated {
+                    self.send_boundary(node, BoundaryKind::Repeat);
+                }
                 let missed = self.publishing.backlog.iter().filter(|it| self.interests.audience(it).0.contains(&node));
                 self.unconfirmed.extend(missed.map(|it| (node, ToClients::Publication(it.clone()))));
             } else {
@@ -146,15 +157,9 @@ impl Owner {
     }
 
     fn has_pending_publications(&self) -> bool {
-        // This member's own clients get their replies directly.
-        let is_remote_reply = |(node, message): &(NodeId, ToClients)| {
-            *node != self.node && matches!(message, ToClients::Reply(reply) if reply.has_published)
-        };
         self.scripts.is_committing_publications()
             || !self.forwarded.running.is_empty()
             || self.unconfirmed.iter().any(|(_, message)| matches!(message, ToClients::Publication(_)))
-            || self.publishing.has_unacknowledged_reply
-            || self.outbox.iter().any(is_remote_reply)
     }
 
     /// A boundary needs no lease.

@@ -380,6 +380,9 @@ impl Owner {
     fn finish_tasks(&mut self, tasks: Vec<Task>) {
         let mut unfinished = Vec::new();
         for Task { arrived, node, job, reply, publications, .. } in tasks {
+            if job.is_resent && !publications.is_empty() {
+                self.announce_repeat();
+            }
             for publication in publications {
                 self.publish(publication);
             }

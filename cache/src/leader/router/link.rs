@@ -83,8 +83,6 @@ pub(crate) struct Link {
     pub(super) publication_bytes: usize,
     /// The end position of the last reply whose commands have run.
     reply_end: u64,
-    /// The end position of the last reply to `PUBLISH`.
-    publish_reply_end: u64,
 
     /// Received bytes that are not a whole message yet.
     incoming: BytesMut,
@@ -115,9 +113,6 @@ impl Link {
             && matches!(reply.status(), Status::Done | Status::Unknown)
         {
             self.reply_end = self.acknowledged + self.outgoing.len() as u64;
-            if reply.has_published {
-                self.publish_reply_end = self.reply_end;
-            }
         }
     }
 
@@ -126,12 +121,7 @@ impl Link {
         self.acknowledged < self.reply_end
     }
 
-    /// Like [`Self::has_unacknowledged_reply`], for `PUBLISH` only.
-    pub(super) fn has_unacknowledged_publish(&self) -> bool {
-        self.acknowledged < self.publish_reply_end
-    }
-
-    pub(crate) fn probe(&mut self) {
+    pub(super) fn probe(&mut self) {
         self.probe = true;
     }
 

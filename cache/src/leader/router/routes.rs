@@ -200,7 +200,6 @@ impl Router {
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
         let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         owner.set_congested(congested);
-        owner.set_has_unacknowledged_reply(downlinks.values().any(Link::has_unacknowledged_publish));
         for (node, link) in downlinks {
             owner.set_backlog(*node, link.call_bytes());
         }

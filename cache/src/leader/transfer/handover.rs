@@ -16,7 +16,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::registration::Registration;
 use super::{HandoverEnd, Transfers};
 use crate::leader::owner::{Effect, Stage};
-use crate::leader::router::{GroupState, Router, UplinkStage};
+use crate::leader::router::{Router, UplinkStage};
 use crate::messages::{Departure, DurableRequest, ToClients, ToOwner};
 use crate::model::partition::StepResult;
 
@@ -69,15 +69,11 @@ impl Handover {
     /// Freezes the owner, unless it has never served and so has nothing to deliver.
     fn begin_draining(&mut self, router: &mut Router, group: GroupId) {
         self.enter(Progress::Draining, router.time.now);
-        let GroupState { owner: Some(owner), downlinks, .. } = &mut router.by_group[group] else { return };
-        if owner.stage == Stage::Serving {
-            owner.freeze(&router.time);
-        }
-        // Without a probe, a member acknowledges its last replies only at its next tick.
-        for link in downlinks.values_mut() {
-            link.probe();
-        }
-        router.needs_flush = true;
+        router.with_owner(group, |owner, time| {
+            if owner.stage == Stage::Serving {
+                owner.freeze(time);
+            }
+        });
     }
 }
 

@@ -6,7 +6,7 @@
 use super::args::{exactly, int, leading};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
-use crate::model::keyspace::DURABLE_STRING_BYTES_MAX;
+use crate::model::keyspace::STRING_BYTES_MAX;
 use crate::model::rdb::{Decoder, Encoder, Limits, Target};
 use crate::model::resp::Writer;
 
@@ -49,15 +49,15 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let payload_bytes = payload.len();
     let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
 
-    let string_bytes = DURABLE_STRING_BYTES_MAX;
     // Only decoding tells what a compressed payload expands to. So the decoder stops at the size that the remaining
     // work pays for.
     let affordable = usize::try_from(cx.db.work_reserve() / WORK_PER_BYTE).unwrap_or(usize::MAX);
-    let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
+    let limits =
+        Limits { string_bytes: STRING_BYTES_MAX.min(affordable), value_bytes: affordable.min(4 * STRING_BYTES_MAX) };
     let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
         // The decoder does not say whether the payload is malformed or has hit a limit. So assume that it has expanded
         // 4096 times, up to the limit, and spend that work. The error names the work limit if it can be the cause.
-        let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
+        let may_be_too_large = affordable < 4 * STRING_BYTES_MAX && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
     };

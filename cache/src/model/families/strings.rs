@@ -8,7 +8,7 @@ use super::common::write_bounded;
 use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
-use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, Keyspace};
+use crate::model::keyspace::{Entry, Keyspace, STRING_BYTES_MAX};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Writer};
 use crate::model::value::Value;
@@ -226,7 +226,7 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     if offset.saturating_add(bytes.len()) > BULK_BYTES_MAX {
         return Err(Error::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
     }
-    if offset + bytes.len() > DURABLE_STRING_BYTES_MAX {
+    if offset + bytes.len() > STRING_BYTES_MAX {
         return Err(Error::new("LIMIT string exceeds the maximum size for a change in place, of 64 MiB"));
     }
     cx.db.write_at(key, offset, bytes);

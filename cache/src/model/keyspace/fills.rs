@@ -12,6 +12,7 @@ use super::Keyspace;
 use super::side_table::SideTable;
 use crate::model::databases::TABLES;
 use crate::model::fill::{FillGrant, FillLease, FillToken, Fills};
+use crate::model::hash::Hasher;
 
 /// The tokens of all databases.
 #[derive(Debug)]
@@ -34,7 +35,8 @@ pub(crate) enum FillMode {
 impl FillTable {
     /// Returns what a miss would get. A new token is made from `random`.
     pub(super) fn offer(&self, db: u8, key: &[u8], random: u64, now_ms: u64) -> FillLease {
-        let token = FillToken(random);
+        // The hash keeps a client from computing the entry's other random numbers from its token.
+        let token = FillToken(Hasher(0).long(&random.to_le_bytes()));
         self.grants.database(db).offer(key, token, now_ms, self.bytes_max.saturating_sub(self.grants.bytes()))
     }
 }

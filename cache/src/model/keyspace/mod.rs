@@ -81,7 +81,7 @@ use crate::model::value::{Element, Hash};
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
 /// The size to which a string can grow. It may be saved in one row with its key, and that row must fit into one
 /// message when a snapshot is sent.
-pub(crate) const DURABLE_STRING_BYTES_MAX: usize = 64 << 20;
+pub(crate) const STRING_BYTES_MAX: usize = 64 << 20;
 
 /// Keys and their values.
 ///

@@ -25,7 +25,7 @@ use crate::model::command::{Call, Command, CostClass, Flags, Group};
 use crate::model::databases::DATABASES;
 use crate::model::families::args::index_range;
 use crate::model::families::{Args, COUNTED_MAX, geo, lists, streams, zset_algebra, zset_ranges};
-use crate::model::keyspace::{DURABLE_STRING_BYTES_MAX, Entry, FRAGMENT_BYTES_MIN, Keyspace, is_long};
+use crate::model::keyspace::{Entry, FRAGMENT_BYTES_MIN, Keyspace, STRING_BYTES_MAX, is_long};
 use crate::model::number::parse_int;
 use crate::model::value::{Stream, Value, Variant};
 
@@ -454,10 +454,8 @@ impl<'a> Estimate<'a> {
     /// Bounds what a write without a [result](Self::result) adds to each of its keys.
     fn added(&self) -> Size {
         let Call { command, args, .. } = self.call;
-        let up_to = |end: u64| Size {
-            len: 0,
-            bytes: end.min(DURABLE_STRING_BYTES_MAX as u64).saturating_sub(self.first().size.bytes),
-        };
+        let up_to =
+            |end: u64| Size { len: 0, bytes: end.min(STRING_BYTES_MAX as u64).saturating_sub(self.first().size.bytes) };
         match command.cost {
             CostClass::SetRange => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
             CostClass::SetBit => up_to(magnitude(args.get(2)) / 8),

@@ -51,8 +51,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// The store's tables, and what else the member must know about it.
     const PROPERTIES: Properties;
-    /// The optional traits that the store implements. The member calls no others.
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE;
+    /// The optional traits that the store implements. The member calls no others, so each `impl` needs its entry here.
+    const CAPABILITIES: Capabilities<Self>;
 
     /// Reads the rows. This may take long: while the member serves, it runs on another thread.
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError>;

@@ -70,9 +70,7 @@ impl Outbox for MariadbOutbox {
         let limits = (transactions_max.min(i32::MAX as usize), bytes_max);
         let (state, rows) = self.call("CALL triune.read_page(?, ?)", limits.into()).await?;
         let (version, cluster, batch, is_probed, mut more_until): (u32, Option<String>, u64, bool, Option<u64>) = state;
-        if version != VERSION {
-            return Err(Error::NotInstalled(format!("it has version {version}, and this Triune needs {VERSION}")));
-        }
+        Error::check_version(VERSION.into(), version.into())?;
         let mut transactions = rows.into_iter().map(waiting).collect::<Result<Vec<_>, Error>>()?;
 
         // The procedure has counted the bytes of the JSON, which lacks the timestamps.

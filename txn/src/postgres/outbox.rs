@@ -356,7 +356,7 @@ impl Summary {
         // Counted from 1, as in SQL.
         let text = |position: usize| elements.get(position - 1).copied().flatten();
         let number = |position| text(position)?.parse::<i64>().ok();
-        check_version(number(1).unwrap_or(0))?;
+        Error::check_version(VERSION, number(1).unwrap_or(0))?;
         Ok(Self {
             is_prepared: text(2) == Some("true"),
             hint: text(3).map(str::to_owned),
@@ -368,18 +368,6 @@ impl Summary {
             highest_seq: number(7),
         })
     }
-}
-
-fn check_version(version: i64) -> Result<(), Error> {
-    if version == VERSION {
-        return Ok(());
-    }
-    let advice = if version < VERSION {
-        "it is from an earlier build; let that build apply what waits, drop the schema, and run the migration"
-    } else {
-        "upgrade Triune first"
-    };
-    Err(Error::NotInstalled(format!("its schema has version {version}, and this Triune needs {VERSION}: {advice}")))
 }
 
 /// Converts a row of `triune.read` that is not the state.

@@ -259,3 +259,19 @@ pub enum Error {
     #[error("the database denied access: {0}; check the source's URL, and that triune.allow(ROLE, 'source') was run")]
     Denied(String),
 }
+
+#[cfg(any(feature = "postgres", feature = "mariadb"))]
+impl Error {
+    /// Fails unless the schema that was `found` in the database has the version that this build `needs`.
+    pub(crate) fn check_version(needs: i64, found: i64) -> Result<(), Self> {
+        if found == needs {
+            return Ok(());
+        }
+        let advice = if found < needs {
+            "it is from an earlier build; let that build apply what waits, drop the schema, and run the migration"
+        } else {
+            "upgrade Triune first"
+        };
+        Err(Self::NotInstalled(format!("its schema has version {found}, and this Triune needs {needs}: {advice}")))
+    }
+}

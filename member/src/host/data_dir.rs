@@ -621,6 +621,13 @@ mod tests {
             files
         }
 
+        /// The file as the last earlier build wrote it.
+        const IDENTITY: &[u8] = b"TRIUNEID\
+            \x03\x00\x00\x00\x4c\x00\x00\x00\x46\x2b\x48\x51\x0a\x02\x6d\x30\x10\xfe\x8a\x9c\x8a\xd1\xd7\xe6\
+            \xe2\x04\x18\xcd\xb7\xb1\xb8\xa0\xee\xfe\x80\x6e\x22\x0e\x0a\x02\x6d\x30\x10\xfe\x8a\x9c\x8a\xd1\
+            \xd7\xe6\xe2\x04\x28\x01\x38\x8b\xfa\xe4\xd1\xcc\xa1\x84\x80\x02\x6a\x04\x72\x61\x66\x74\x70\x01\
+            \x7a\x08\x11\x20\x40\x60\x80\x01\x94\x08\x80\x01\x1d\x88\x01\x01";
+
         for is_restored in [false, true] {
             let dir = Dir::new("older");
             let config = dir.config("m0", "m0=127.0.0.1:7001");
@@ -632,7 +639,7 @@ mod tests {
                 disk.remove(layout::IDENTITY).unwrap();
                 std::fs::write(dir.0.join("restored"), format!("format {format}\na backup\n")).unwrap();
             } else {
-                Identity { format, formed: true, ..current }.save(&*disk).unwrap();
+                std::fs::write(dir.0.join(layout::IDENTITY), IDENTITY).unwrap();
             }
             drop(disk);
             // Taking the lock would create this file again.

@@ -401,7 +401,7 @@ impl fmt::Display for Survivor {
             ClusterId(identity.cluster),
             ClusterId(forcing.cluster)
         )?;
-        writeln!(f, "{name} gets disk ID {} (previously {})", NodeId(forcing.disk), NodeId(identity.disk))?;
+        writeln!(f, "{name} gets disk ID {:x} (previously {:x})", NodeId(forcing.disk), NodeId(identity.disk))?;
         let voters = first.was.voters.union(&first.was.outgoing).count();
         let unconfirmed = first.at.index.0.saturating_sub(first.commit.0 + 1);
         writeln!(

@@ -55,7 +55,8 @@ def etcd(member):
     peers = ",".join(f"m{n}=http://{host}:2380" for n, host in enumerate(HOSTS))
     flags = [f"--{role}-client-urls=http://{HOSTS[member]}:2379" for role in ("listen", "advertise")]
     flags += [f"--{role}-peer-urls=http://{HOSTS[member]}:2380" for role in ("listen", "initial-advertise")]
-    return [install.etcd() / "etcd", f"--initial-cluster={peers}", *flags]
+    return [install.etcd()
+    install.programs("ip") / "etcd", f"--initial-cluster={peers}", *flags]
 
 
 def post(host, call, **request):

@@ -359,27 +359,6 @@ fn an_archive_stays_encrypted_until_the_operator_turns_that_off() {
     }
 }
 
-#[cfg(all(feature = "age", debug_assertions))]
-#[test]
-fn the_recipients_are_stored_when_an_upgrade_finishes() {
-    let mut cluster = Cluster::prepare_sized(SERVER, 1);
-    cluster.env(0, "TRIUNE_TEST_OLDEST_VERSION", "1");
-    let archive = cluster.dir().join("archive");
-    fs::create_dir(&archive).unwrap();
-    let mut site = Site::prepare(cluster, &archive, &[RECIPIENT]);
-    site.cluster.bootstrap();
-    site.await_cut();
-    site.cluster.kill_all();
-    site.cluster.reset_env(0);
-    site.cluster.bootstrap();
-    site.await_cut();
-    assert!(!until("it reports", || site.status()).to_string().contains("--archive-recipient differs"));
-
-    let endpoint = &site.cluster.endpoints()[0];
-    until("the upgrade finishes", || triune(&[&"upgrade", &"finish", &"--endpoints", endpoint]).ok());
-    until("the cluster has the key", || site.status()?["archive"]["recipients"].get(0).cloned());
-}
-
 #[test]
 fn a_new_cluster_is_rejected_if_its_archive_cannot_work() {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);

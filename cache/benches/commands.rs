@@ -21,11 +21,8 @@ struct Load {
 
 impl Load {
     /// Runs `fill` for all keys, and prepares requests from `template`.
-    fn new(fill: &str, template: &str, bytes_max: u64) -> Self {
-        let mut keyspace = Keyspace::new(1);
-        if bytes_max > 0 {
-            keyspace.set_limit(bytes_max, "allkeys-lru".parse().expect("Redis has this policy"));
-        }
+    fn new(fill: &str, template: &str) -> Self {
+        let keyspace = Keyspace::new(1);
         let mut load =
             Self { keyspace, parser: Parser::default(), requests: requests(fill, |n| n), offset: 0, reply: Vec::new() };
         (0..KEYS).for_each(|_| load.step());
@@ -55,18 +52,17 @@ fn requests(template: &str, mut number: impl FnMut(u64) -> u64) -> Vec<u8> {
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();
-    for (name, fill, template, bytes_max) in [
-        ("get", "SET # $", "GET #", 0),
-        ("set", "SET # $", "SET # $", 0),
-        ("set with eviction", "SET # $", "SET # $", 12 << 20),
-        ("incr", "INCR #", "INCR #", 0),
-        ("hset", "HSET h # $", "HSET h # $", 0),
-        ("lmove", "RPUSH l $", "LMOVE l l LEFT RIGHT", 0),
-        ("zincrby", "ZADD z # #", "ZINCRBY z 1000 #", 0),
+    for (name, fill, template) in [
+        ("get", "SET # $", "GET #"),
+        ("set", "SET # $", "SET # $"),
+        ("incr", "INCR #", "INCR #"),
+        ("hset", "HSET h # $", "HSET h # $"),
+        ("lmove", "RPUSH l $", "LMOVE l l LEFT RIGHT"),
+        ("zincrby", "ZADD z # #", "ZINCRBY z 1000 #"),
     ] {
         let mut load = None;
         criterion.bench_function(name, |bencher| {
-            let load = load.get_or_insert_with(|| Load::new(fill, template, bytes_max));
+            let load = load.get_or_insert_with(|| Load::new(fill, template));
             bencher.iter(|| load.step());
         });
     }

@@ -26,39 +26,38 @@
 //! that the caller executes.
 //!
 //! ```
-//! use triune_cache::partition::StepResult;
-//! use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
-//! use triune_transport::{GroupId, Nanos};
+//! use triune_cache::testing::server::{Client, Clock, DurableRequest, DurableResult, Effect, Input};
+//! use triune_cache::testing::server::{Reading, Server, Settings};
+//! use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
+//! use triune_transport::GroupId;
 //!
-//! /// Time is frozen, and this member's lease for term 1 never expires.
-//! struct Fixed;
+//! struct Frozen;
 //!
-//! impl Clock for Fixed {
+//! impl Clock for Frozen {
 //!     fn read(&self) -> Reading {
-//!         let mut reading = Reading::default();
-//!         reading.leases.set(GroupId(0), Some(Lease { epoch: 1, until: Nanos::MAX }));
-//!         reading
+//!         Reading::default()
 //!     }
 //! }
 //!
-//! // A cluster of one member, which leads group 0 and therefore owns its keys.
+//! // A cluster of one member, which leads group 0.
 //! let settings = Settings::default();
 //! let node = settings.node;
-//! let mut server = Server::new(settings, &Fixed);
-//! server.step(&Fixed, Input::Leader(GroupId(0), Some(node), 1));
-//! server.step(&Fixed, Input::Begin(GroupId(0), 1));
+//! let mut server = Server::new(settings, &Frozen);
+//! server.step(&Frozen, Input::Leader(GroupId(0), Some(node), 1));
 //!
-//! // An owner logs a registration before it serves. There is no log here, so respond that it is the first.
-//! let mut effects = Vec::new();
+//! let (connection, mut output) = (server.connect(Client::default()), Vec::new());
+//! server.receive(&Frozen, connection, b"SET visits 41\r\nINCR visits\r\n");
+//!
+//! // There is no log here, so apply the batch to a replica directly.
+//! let (mut replica, mut effects) = (Durable::default(), Vec::new());
 //! server.take_effects(&mut effects);
 //! for effect in effects {
-//!     if let Effect::Durable(call, ..) = effect {
-//!         server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+//!     if let Effect::Durable(call, _, DurableRequest::Write(batch)) = effect {
+//!         let replies = replica.apply(&batch, Stamp { now_ms: 0, seed: 7 }, ReplyPolicy::Collect);
+//!         server.step(&Frozen, Input::Durable(call, DurableResult::Replies(replies)));
 //!     }
 //! }
 //!
-//! let (connection, mut output) = (server.connect(Client::default()), Vec::new());
-//! server.receive(&Fixed, connection, b"SET visits 41\r\nINCR visits\r\n");
 //! server.take_output(connection, &mut output);
 //! assert_eq!(output, b"+OK\r\n:42\r\n");
 //! ```

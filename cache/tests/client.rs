@@ -29,9 +29,9 @@ use triune_sim::cancel_at;
 
 #[tokio::test]
 async fn values_are_json_strings_under_their_prefix_and_database() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
-    for database in BOTH_CLASSES {
+    for database in [0, 8] {
         let lists = client.cache::<Vec<u8>>("list:").database(database);
         assert_eq!(lists.get(7).await.unwrap(), None);
         lists.set(7, &vec![1, 2]).await.unwrap();
@@ -46,38 +46,36 @@ async fn values_are_json_strings_under_their_prefix_and_database() {
 
 #[tokio::test]
 async fn stored_and_loaded_values_expire() {
-    let cluster = start(1, settings()).await;
-    for cache in both_classes(&cluster.client(0)) {
-        cache.clone().ttl(Duration::MAX).set("lasting", &1).await.unwrap();
-        let brief = cache.ttl(Duration::from_nanos(1));
-        brief.set("set", &1).await.unwrap();
-        brief.get_or_load("loaded", || found(1)).await.unwrap();
-        for key in ["set", "loaded"] {
-            until(async || brief.get(key).await.unwrap().is_none()).await;
-        }
-        assert_eq!(brief.get("lasting").await.unwrap(), Some(1));
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
+    cache.clone().ttl(Duration::MAX).set("lasting", &1).await.unwrap();
+    let brief = cache.ttl(Duration::from_nanos(1));
+    brief.set("set", &1).await.unwrap();
+    brief.get_or_load("loaded", || found(1)).await.unwrap();
+    for key in ["set", "loaded"] {
+        until(async || brief.get(key).await.unwrap().is_none()).await;
     }
+    assert_eq!(brief.get("lasting").await.unwrap(), Some(1));
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn many_callers_cause_one_load_for_each_key() {
-    let cluster = start(1, settings()).await;
-    for cache in both_classes(&cluster.client(0)) {
-        for (keys, callers) in [(0..1, 10_000), (1..301, 900)] {
-            let loads = Arc::new(AtomicUsize::new(0));
-            let mut tasks = JoinSet::new();
-            for key in keys.clone().cycle().take(callers) {
-                let cache = cache.clone();
-                let loads = Arc::clone(&loads);
-                tasks.spawn(async move {
-                    let value = cache.get_or_load(key, async || counted(&loads, key).await).await;
-                    assert_eq!(value.unwrap(), key);
-                });
-            }
-            tasks.join_all().await;
-            assert_eq!(loads.load(Ordering::Relaxed), keys.count());
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
+    for (keys, callers) in [(0..1, 10_000), (1..301, 900)] {
+        let loads = Arc::new(AtomicUsize::new(0));
+        let mut tasks = JoinSet::new();
+        for key in keys.clone().cycle().take(callers) {
+            let cache = cache.clone();
+            let loads = Arc::clone(&loads);
+            tasks.spawn(async move {
+                let value = cache.get_or_load(key, async || counted(&loads, key).await).await;
+                assert_eq!(value.unwrap(), key);
+            });
         }
+        tasks.join_all().await;
+        assert_eq!(loads.load(Ordering::Relaxed), keys.count());
     }
     cluster.stop().await;
 }
@@ -85,7 +83,7 @@ async fn many_callers_cause_one_load_for_each_key() {
 #[tokio::test]
 async fn misses_on_distinct_keys_share_log_entries() {
     const KEYS: u32 = 2_000;
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let cache = numbers(&cluster.client(0), 0);
     let applied = async || cluster.member_client(0).status().await.unwrap().1.applied;
     let before = applied().await;
@@ -100,50 +98,48 @@ async fn misses_on_distinct_keys_share_log_entries() {
 
 #[tokio::test]
 async fn a_load_from_before_an_invalidation_is_neither_shared_nor_stored() {
-    let cluster = start(1, settings()).await;
-    for cache in both_classes(&cluster.client(0)) {
-        let old = HeldLoad::begin(&cache, "removed").await;
-        cache.remove("removed").await.unwrap();
-        let new = HeldLoad::begin(&cache, "removed").await;
-        assert_eq!(old.finish(Ok(1)).await.unwrap(), 1);
-        assert_eq!(cache.get("removed").await.unwrap(), None);
-        assert_eq!(new.finish(Ok(2)).await.unwrap(), 2);
-        assert_eq!(cache.get("removed").await.unwrap(), Some(2));
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
+    let old = HeldLoad::begin(&cache, "removed").await;
+    cache.remove("removed").await.unwrap();
+    let new = HeldLoad::begin(&cache, "removed").await;
+    assert_eq!(old.finish(Ok(1)).await.unwrap(), 1);
+    assert_eq!(cache.get("removed").await.unwrap(), None);
+    assert_eq!(new.finish(Ok(2)).await.unwrap(), 2);
+    assert_eq!(cache.get("removed").await.unwrap(), Some(2));
 
-        let old = HeldLoad::begin(&cache, "set").await;
-        cache.set("set", &2).await.unwrap();
-        old.finish(Ok(1)).await.unwrap();
-        assert_eq!(cache.get("set").await.unwrap(), Some(2));
-    }
+    let old = HeldLoad::begin(&cache, "set").await;
+    cache.set("set", &2).await.unwrap();
+    old.finish(Ok(1)).await.unwrap();
+    assert_eq!(cache.get("set").await.unwrap(), Some(2));
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_waiter_gets_the_value_or_takes_over() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
-    for cache in both_classes(&client) {
-        for (key, expected) in [("succeeds", 1), ("fails", 2), ("is dropped", 2)] {
-            let first = HeldLoad::begin(&cache, key).await;
-            let other = cache.clone();
-            let waiter = tokio::spawn(async move { other.get_or_load(key, || found(2)).await });
-            until(async || has_blocked_connection(&client).await).await;
-            match key {
-                "succeeds" => assert_eq!(first.finish(Ok(1)).await.unwrap(), 1),
-                "fails" => assert_eq!(kind(first.finish(missing().await).await), ErrorKind::Load),
-                _ => first.task.abort(),
-            }
-            assert_eq!(timeout(PATIENCE, waiter).await.unwrap().unwrap().unwrap(), expected, "the loader {key}");
-            assert_eq!(cache.get(key).await.unwrap(), Some(expected));
+    let cache = numbers(&client, 0);
+    for (key, expected) in [("succeeds", 1), ("fails", 2), ("is dropped", 2)] {
+        let first = HeldLoad::begin(&cache, key).await;
+        let other = cache.clone();
+        let waiter = tokio::spawn(async move { other.get_or_load(key, || found(2)).await });
+        until(async || has_blocked_connection(&client).await).await;
+        match key {
+            "succeeds" => assert_eq!(first.finish(Ok(1)).await.unwrap(), 1),
+            "fails" => assert_eq!(kind(first.finish(missing().await).await), ErrorKind::Load),
+            _ => first.task.abort(),
         }
+        assert_eq!(timeout(PATIENCE, waiter).await.unwrap().unwrap().unwrap(), expected, "the loader {key}");
+        assert_eq!(cache.get(key).await.unwrap(), Some(expected));
     }
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn each_caller_gets_the_error_of_its_own_loader() {
-    let cluster = start(1, settings()).await;
-    let [cache, _] = both_classes(&cluster.client(0));
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
     for result in join_all((0..100).map(|_| cache.get_or_load("k", missing))).await {
         assert_eq!(result.unwrap_err().downcast_ref::<io::Error>().unwrap().kind(), io::ErrorKind::NotFound);
     }
@@ -155,8 +151,8 @@ async fn each_caller_gets_the_error_of_its_own_loader() {
 
 #[tokio::test]
 async fn a_loader_may_load_other_keys_and_its_own() {
-    let cluster = start(1, settings()).await;
-    let [cache, _] = both_classes(&cluster.client(0));
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
     let innermost = async || cache.get_or_load("outer", || found(1)).await;
     let inner = async || cache.get_or_load("inner", innermost).await;
     assert_eq!(timeout(PATIENCE, cache.get_or_load("outer", inner)).await.unwrap().unwrap(), 1);
@@ -167,49 +163,46 @@ async fn a_loader_may_load_other_keys_and_its_own() {
 
 #[tokio::test]
 async fn a_hung_loader_is_replaced_and_a_slow_one_gets_more_time() {
-    let cluster = start(1, settings()).await;
-    for cache in both_classes(&cluster.client(0)) {
-        let hasty = cache.clone().load_time(Duration::from_millis(10));
-        let hung = HeldLoad::begin(&hasty, "hung").await;
-        assert_eq!(cache.get_or_load("hung", || found(2)).await.unwrap(), 2);
-        assert_eq!(hung.finish(Ok(1)).await.unwrap(), 1);
-        assert_eq!(cache.get("hung").await.unwrap(), Some(2));
+    let cluster = start(1, Settings::default()).await;
+    let cache = numbers(&cluster.client(0), 0);
+    let hasty = cache.clone().load_time(Duration::from_millis(10));
+    let hung = HeldLoad::begin(&hasty, "hung").await;
+    assert_eq!(cache.get_or_load("hung", || found(2)).await.unwrap(), 2);
+    assert_eq!(hung.finish(Ok(1)).await.unwrap(), 1);
+    assert_eq!(cache.get("hung").await.unwrap(), Some(2));
 
-        // The first of two callers that have missed together hangs.
-        tokio::select! {
-            biased;
-            _ = hasty.get_or_load("shared", pending::<io::Result<u32>>) => {}
-            value = hasty.get_or_load("shared", || found(2)) => assert_eq!(value.unwrap(), 2),
-        }
-
-        let slow = || async {
-            sleep(Duration::from_millis(300)).await;
-            found(3).await
-        };
-        until(async || {
-            assert_eq!(hasty.get_or_load("slow", slow).await.unwrap(), 3);
-            cache.get("slow").await.unwrap().is_some()
-        })
-        .await;
+    // The first of two callers that have missed together hangs.
+    tokio::select! {
+        biased;
+        _ = hasty.get_or_load("shared", pending::<io::Result<u32>>) => {}
+        value = hasty.get_or_load("shared", || found(2)) => assert_eq!(value.unwrap(), 2),
     }
+
+    let slow = || async {
+        sleep(Duration::from_millis(300)).await;
+        found(3).await
+    };
+    until(async || {
+        assert_eq!(hasty.get_or_load("slow", slow).await.unwrap(), 3);
+        cache.get("slow").await.unwrap().is_some()
+    })
+    .await;
     cluster.stop().await;
 }
 
 #[tokio::test]
 async fn a_value_that_does_not_decode_is_reported_by_get_and_replaced_by_a_load() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
-    for database in BOTH_CLASSES {
-        client.cache::<String>("n:").database(database).codec::<Raw>().set(1, &"old".to_owned()).await.unwrap();
-        let cache = numbers(&client, database);
-        let error = cache.get(1).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Decode);
-        let cause = error.downcast_ref::<DecodeError>().unwrap();
-        assert_eq!(cause.location, "n:1");
-        assert_eq!(cause.bytes, "old");
-        assert_eq!(cache.get_or_load(1, || found(5)).await.unwrap(), 5);
-        assert_eq!(cache.get(1).await.unwrap(), Some(5));
-    }
+    client.cache::<String>("n:").codec::<Raw>().set(1, &"old".to_owned()).await.unwrap();
+    let cache = numbers(&client, 0);
+    let error = cache.get(1).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Decode);
+    let cause = error.downcast_ref::<DecodeError>().unwrap();
+    assert_eq!(cause.location, "n:1");
+    assert_eq!(cause.bytes, "old");
+    assert_eq!(cache.get_or_load(1, || found(5)).await.unwrap(), 5);
+    assert_eq!(cache.get(1).await.unwrap(), Some(5));
     assert_eq!(redis(&client, "LPUSH n:list a").await, ":1");
     assert_eq!(kind(numbers(&client, 0).get_or_load("list", || found(5)).await), ErrorKind::Invalid);
     cluster.stop().await;
@@ -217,24 +210,22 @@ async fn a_value_that_does_not_decode_is_reported_by_get_and_replaced_by_a_load(
 
 #[tokio::test]
 async fn a_full_cache_rejects_writes_and_still_shares_loads() {
-    let cluster = start(1, Settings { maxmemory: MemoryLimit::Bytes(1 << 20), ..settings() }).await;
-    for database in BOTH_CLASSES {
-        let blobs = blobs(&cluster.client(0), database);
-        blobs.set("large", &vec![0; 2 << 20]).await.unwrap();
-        let cache = numbers(&cluster.client(0), database);
-        assert_eq!(kind(cache.set(1, &1).await), ErrorKind::Exhausted);
+    let cluster = start(1, Settings { maxmemory: MemoryLimit::Bytes(1 << 20), ..Settings::default() }).await;
+    let blobs = blobs(&cluster.client(0), 0);
+    blobs.set("large", &vec![0; 2 << 20]).await.unwrap();
+    let cache = numbers(&cluster.client(0), 0);
+    assert_eq!(kind(cache.set(1, &1).await), ErrorKind::Exhausted);
 
-        let loads = AtomicUsize::new(0);
-        let values = try_join_all((0..20).map(|_| cache.get_or_load(1, || counted(&loads, 7)))).await;
-        assert_eq!(values.unwrap(), [7; 20]);
-        assert_eq!(loads.into_inner(), 1);
-        assert_eq!(cache.get(1).await.unwrap(), None);
+    let loads = AtomicUsize::new(0);
+    let values = try_join_all((0..20).map(|_| cache.get_or_load(1, || counted(&loads, 7)))).await;
+    assert_eq!(values.unwrap(), [7; 20]);
+    assert_eq!(loads.into_inner(), 1);
+    assert_eq!(cache.get(1).await.unwrap(), None);
 
-        assert!(blobs.remove("large").await.unwrap());
-        until(async || cache.set(2, &2).await.is_ok()).await;
-        timeout(PATIENCE, cache.get_or_load(1, || found(8))).await.unwrap().unwrap();
-        assert_eq!(cache.get(1).await.unwrap(), Some(8));
-    }
+    assert!(blobs.remove("large").await.unwrap());
+    until(async || cache.set(2, &2).await.is_ok()).await;
+    timeout(PATIENCE, cache.get_or_load(1, || found(8))).await.unwrap().unwrap();
+    assert_eq!(cache.get(1).await.unwrap(), Some(8));
     cluster.stop().await;
 }
 
@@ -245,10 +236,10 @@ async fn a_load_without_space_for_a_token_is_returned() {
         |member| {
             member.limits.set(limits::FILL_BYTES, 1);
         },
-        async |host: &mut Host| add(host, &settings()),
+        async |host: &mut Host| add(host, &Settings::default()),
     );
     let cluster = cluster.await.unwrap();
-    let [_, cache] = both_classes(&cluster.client(0));
+    let cache = numbers(&cluster.client(0), 0);
     assert_eq!(timeout(PATIENCE, cache.get_or_load(1, || found(7))).await.unwrap().unwrap(), 7);
     assert_eq!(cache.get(1).await.unwrap(), None);
     cluster.stop().await;
@@ -256,7 +247,7 @@ async fn a_load_without_space_for_a_token_is_returned() {
 
 #[tokio::test]
 async fn a_value_above_the_limit_fails_alone() {
-    let cluster = start(1, Settings { request_bytes_max: 2 << 20, ..settings() }).await;
+    let cluster = start(1, Settings { request_bytes_max: 2 << 20, ..Settings::default() }).await;
     let blobs = blobs(&cluster.client(0), 0);
     let values = [vec![1; 10], vec![2; 5 << 20], vec![3; 1 << 20]];
     let results = join_all(values.iter().map(|value| blobs.set(value.len(), value))).await;
@@ -268,29 +259,27 @@ async fn a_value_above_the_limit_fails_alone() {
 
 #[tokio::test]
 async fn every_call_can_be_dropped_at_every_await() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
-    for database in BOTH_CLASSES {
-        let cache = numbers(&client, database);
-        // Another user has another connection.
-        let other = numbers(&client.as_user("other"), database);
-        for point in 0.. {
-            let set = cancel_at(point, cache.set("k", &1)).await;
-            other.set("k", &2).await.unwrap();
-            let get = cancel_at(point, cache.get("missing")).await;
-            assert_eq!(cache.get("k").await.unwrap(), Some(2), "point {point}");
+    let cache = numbers(&client, 0);
+    // Another user has another connection.
+    let other = numbers(&client.as_user("other"), 0);
+    for point in 0.. {
+        let set = cancel_at(point, cache.set("k", &1)).await;
+        other.set("k", &2).await.unwrap();
+        let get = cancel_at(point, cache.get("missing")).await;
+        assert_eq!(cache.get("k").await.unwrap(), Some(2), "point {point}");
 
-            let remove = cancel_at(point, cache.remove("k")).await;
-            other.set("k", &3).await.unwrap();
-            assert_eq!(cache.get("k").await.unwrap(), Some(3), "point {point}");
+        let remove = cancel_at(point, cache.remove("k")).await;
+        other.set("k", &3).await.unwrap();
+        assert_eq!(cache.get("k").await.unwrap(), Some(3), "point {point}");
 
-            // A leaked token would make the second load wait.
-            let load = cancel_at(point, cache.get_or_load(point, || found(4))).await;
-            assert_eq!(timeout(PATIENCE, other.get_or_load(point, || found(4))).await.unwrap().unwrap(), 4);
-            assert_eq!(cache.get(point).await.unwrap(), Some(4), "point {point}");
-            if set.is_some() && get.is_some() && remove.is_some() && load.is_some() {
-                break;
-            }
+        // A leaked token would make the second load wait.
+        let load = cancel_at(point, cache.get_or_load(point, || found(4))).await;
+        assert_eq!(timeout(PATIENCE, other.get_or_load(point, || found(4))).await.unwrap().unwrap(), 4);
+        assert_eq!(cache.get(point).await.unwrap(), Some(4), "point {point}");
+        if set.is_some() && get.is_some() && remove.is_some() && load.is_some() {
+            break;
         }
     }
     cluster.stop().await;
@@ -298,7 +287,7 @@ async fn every_call_can_be_dropped_at_every_await() {
 
 #[tokio::test]
 async fn a_write_is_not_resent_after_its_connection_is_lost() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
     let cache = numbers(&client, 0);
     let stalled = stalled_write(&client, "sent").await;
@@ -321,7 +310,7 @@ async fn a_write_is_not_resent_after_its_connection_is_lost() {
 
 #[tokio::test]
 async fn a_stalled_write_is_withdrawn_when_its_caller_has_gone() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
     let stalled = stalled_write(&client, "k").await;
     stalled.abort();
@@ -333,7 +322,7 @@ async fn a_stalled_write_is_withdrawn_when_its_caller_has_gone() {
 
 #[tokio::test]
 async fn a_token_is_cancelled_even_after_its_callers_timeout() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
     let brief = Duration::from_millis(500);
     let hasty = numbers(&client.timeout(brief), 0);
@@ -352,19 +341,17 @@ async fn a_token_is_cancelled_even_after_its_callers_timeout() {
 
 #[tokio::test]
 async fn every_member_serves_across_a_partition_and_a_crash() {
-    let mut cluster = start(3, settings()).await;
-    for database in BOTH_CLASSES {
-        for member in 0..3 {
-            let here = numbers(&cluster.client(member), database).load_time(Duration::from_secs(2));
-            let there = numbers(&cluster.client((member + 1) % 3), database);
-            until(async || {
-                assert_eq!(here.get_or_load(member, || found(1)).await.unwrap(), 1);
-                there.get(member).await.unwrap() == Some(1)
-            })
-            .await;
-            until(async || there.remove(member).await.is_ok()).await;
-            assert_eq!(here.get(member).await.unwrap(), None);
-        }
+    let mut cluster = start(3, Settings::default()).await;
+    for member in 0..3 {
+        let here = numbers(&cluster.client(member), 0).load_time(Duration::from_secs(2));
+        let there = numbers(&cluster.client((member + 1) % 3), 0);
+        until(async || {
+            assert_eq!(here.get_or_load(member, || found(1)).await.unwrap(), 1);
+            there.get(member).await.unwrap() == Some(1)
+        })
+        .await;
+        until(async || there.remove(member).await.is_ok()).await;
+        assert_eq!(here.get(member).await.unwrap(), None);
     }
 
     let isolated = cluster.leader().await;
@@ -398,7 +385,7 @@ async fn every_member_serves_across_a_partition_and_a_crash() {
 
 #[tokio::test]
 async fn permissions_apply_as_on_a_port() {
-    let cluster = start(1, settings()).await;
+    let cluster = start(1, Settings::default()).await;
     let root = cluster.client(0);
     numbers(&root, 0).set(1, &1).await.unwrap();
     // Locking the ports in Redis' way does not lock the program out.
@@ -431,7 +418,7 @@ async fn permissions_apply_as_on_a_port() {
 
 #[tokio::test]
 async fn a_client_outlives_its_member() {
-    let mut cluster = start(1, settings()).await;
+    let mut cluster = start(1, Settings::default()).await;
     let client = cluster.client(0);
     let cache = numbers(&client, 0);
     cache.set("k", &1).await.unwrap();
@@ -455,7 +442,7 @@ async fn a_client_outlives_its_member() {
 #[test]
 fn a_load_can_be_dropped_after_its_runtime() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let cluster = runtime.block_on(start(1, settings()));
+    let cluster = runtime.block_on(start(1, Settings::default()));
     let cache = numbers(&cluster.client(0), 0);
     let (begin, began) = oneshot::channel();
     let mut load = Box::pin(cache.get_or_load(1, || {
@@ -477,15 +464,14 @@ async fn wrong_settings_are_errors() {
     let setup = async |host: &mut Host| {
         let listeners = Listeners::new(host, Default::default());
         for (path, wrong) in [
-            ("redis.cluster_database", Settings { cluster_database: 16, ..settings() }),
-            ("cache.request_size_max", Settings { request_bytes_max: 0, ..settings() }),
-            ("cache.request_size_max", Settings { request_bytes_max: usize::MAX, ..settings() }),
-            ("cache.maxmemory", Settings { maxmemory: MemoryLimit::Percent(101), ..settings() }),
-            ("cache.bind", Settings { bind: "8/a=/b".parse().unwrap(), ..settings() }),
+            ("redis.cluster_database", Settings { cluster_database: 16, ..Settings::default() }),
+            ("cache.request_size_max", Settings { request_bytes_max: 0, ..Settings::default() }),
+            ("cache.request_size_max", Settings { request_bytes_max: usize::MAX, ..Settings::default() }),
+            ("cache.maxmemory", Settings { maxmemory: MemoryLimit::Percent(101), ..Settings::default() }),
         ] {
             assert!(triune_cache::add(host, &listeners, &wrong).unwrap_err().to_string().starts_with(path), "{path}");
         }
-        Ok::<_, BoxError>(triune_cache::add(host, &listeners, &settings())?)
+        Ok::<_, BoxError>(triune_cache::add(host, &listeners, &Settings::default())?)
     };
     let cluster = LocalCluster::start_with(1, |_| {}, setup).await.unwrap();
     let client = cluster.client(0);
@@ -528,10 +514,6 @@ impl HeldLoad {
     }
 }
 
-fn settings() -> Settings {
-    Settings { memory_databases: Some("8-15".parse().unwrap()), ..Settings::default() }
-}
-
 fn add(host: &mut Host, settings: &Settings) -> Result<Client, BoxError> {
     let listeners = Listeners::new(host, Default::default());
     Ok(triune_cache::add(host, &listeners, settings)?.timeout(PATIENCE))
@@ -543,10 +525,6 @@ async fn start(members: usize, settings: Settings) -> LocalCluster<Client> {
 
 fn numbers(client: &Client, database: u8) -> Cache<u32> {
     client.cache("n:").database(database).load_time(2 * PATIENCE)
-}
-
-fn both_classes(client: &Client) -> [Cache<u32>; 2] {
-    BOTH_CLASSES.map(|database| numbers(client, database))
 }
 
 fn blobs(client: &Client, database: u8) -> Cache<Vec<u8>, Raw> {
@@ -603,7 +581,5 @@ async fn until(mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// A durable and a memory database.
-const BOTH_CLASSES: [u8; 2] = [0, 8];
 /// Only a failing test waits this long. It is shorter than the life of a fill token.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -110,15 +110,6 @@ fn a_version_changes_with_every_write_and_with_nothing_else() {
 }
 
 #[test]
-fn keys_do_not_cross_between_the_classes() {
-    let mut client = Client::new(1);
-    client.run("SET k 1");
-    for command in ["MOVE k 8", "COPY k k DB 15", "SWAPDB 0 8"] {
-        assert!(client.run(command).contains("--cache-memory-databases"), "{command}");
-    }
-}
-
-#[test]
 fn stream_ids_ascend_although_the_clock_goes_back_and_a_tilde_trims_whole_hundreds() {
     let mut client = Client::new(1);
     assert_eq!(client.run("XADD s * f v; XADD s * f v"), "$6 1000-0 $6 1000-1");

@@ -1,11 +1,9 @@
-//! The durable class: replicas agree, and rows follow the size of a change.
+//! Replicas agree, and rows follow the size of a change.
 
 use std::collections::BTreeMap;
 
-use triune_cache::partition::Step;
 use triune_cache::testing::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
-use triune_cache::txn::{self, Txn, TxnError};
-use triune_cache::{Batch, Budget, Classes, End, ReadSet, Watch};
+use triune_cache::{Batch, Budget, End, ReadSet, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;
@@ -324,32 +322,6 @@ fn logged_commands_keep_their_meaning() {
     run("PFADD p a b; BITFIELD b INCRBY i5 3 99; GEOADD g 13.3 38.1 a -70 50 b; GEORADIUS g 0 0 9999 km STOREDIST d");
     run("XADD x * f v; XADD x * f w; XGROUP CREATE x g 0; XREADGROUP GROUP g c STREAMS x >; XDEL x 1000-1");
     assert_eq!([first, run("")], [0x57c1d152724c7dfb, 0x6d9decd743eb3dfd]);
-}
-
-/// A registration for term 1 with the memory databases 0 to 7, and one for term 2 with no memory database.
-const REGISTRATIONS: [&[u8]; 2] = [b"\x3a\x05\x08\x01\x18\xff\x01", b"\x3a\x04\x08\x02\x18\x00"];
-
-fn register_owner(state: &mut Durable, bytes: &'static [u8]) -> String {
-    state.step(Step::from_bytes(bytes.into()).unwrap(), STAMP, ReplyPolicy::Collect);
-    state.classes().unwrap().to_string()
-}
-
-#[test]
-fn only_the_first_registration_chooses_the_classes() {
-    let mut state = Durable::default();
-    assert_eq!(REGISTRATIONS.map(|bytes| register_owner(&mut state, bytes)), ["0-7", "0-7"]);
-    assert_eq!(register_owner(&mut Durable::default(), REGISTRATIONS[1]), "none");
-}
-
-#[test]
-fn a_transaction_before_the_first_owner_chooses_the_classes() {
-    let mut state = Durable::default();
-    let set = Txn::new(vec![], vec![txn::Step::set(0, "k".into(), "v".into(), None)], vec![]);
-    state.commit(&set.clone().with_classes("9".parse().unwrap()), true, STAMP).unwrap();
-    assert_eq!(register_owner(&mut state, REGISTRATIONS[1]), "9");
-    state.check(&set.clone().with_classes(Classes::ALL_DURABLE), true, 0).unwrap();
-    let outdated = Txn::new(vec![], vec![txn::Step::delete(9, "k".into())], vec![]).with_classes(Classes::ALL_DURABLE);
-    assert_eq!(state.check(&outdated, true, 0), Err(TxnError::NotEvaluated));
 }
 
 #[test]

@@ -1,10 +1,9 @@
-//! Fill tokens in the durable class. `tests/server/` has the clients that wait for them.
+//! Fill tokens. `tests/server/` has the clients that wait for them.
 
 use triune_cache::acl::Rules;
-use triune_cache::partition;
 use triune_cache::testing::{BatchExecution, Durable, ReplyPolicy, Stamp};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Batch, Budget, Classes, End, Replies};
+use triune_cache::{Batch, Budget, End, Replies};
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::{loans, readable};
@@ -111,7 +110,6 @@ fn a_write_revokes_the_token_from_a_client_a_script_or_a_transaction() {
         |replicas, write| {
             let args: Vec<_> = write.split(' ').map(bytes::Bytes::from).collect();
             let txn = Txn::new(vec![], vec![Step::command(8, &args).unwrap()], vec![]);
-            let txn = txn.with_classes(Classes::ALL_DURABLE);
             replicas.log(|state, stamp, _| state.commit(&txn, true, stamp).unwrap());
         },
     ];
@@ -182,17 +180,6 @@ fn the_removal_of_the_expired_value_does_not_revoke_the_token() {
     let token = replicas.miss();
     replicas.log(|state, stamp, _| state.expire(stamp, 1_000));
     assert_eq!(replicas.fill(&token), ":1");
-}
-
-#[test]
-fn a_token_does_not_outlive_the_class_of_its_database() {
-    let mut replicas = Replicas::new();
-    let token = replicas.miss();
-    for memory_databases in ["8", "none"] {
-        let layout = replicas.own.state.ownership().layout.with_classes(memory_databases.parse().unwrap());
-        replicas.log(|state, stamp, policy| state.step(partition::Step::Advance(layout.clone()), stamp, policy));
-    }
-    assert_eq!(replicas.fill(&token), ":0");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Long strings in the durable class: their rows follow the size of a change, and always load as the same string.
+//! Long strings: their rows follow the size of a change, and always load as the same string.
 
 use std::collections::BTreeMap;
 

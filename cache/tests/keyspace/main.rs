@@ -1,4 +1,4 @@
-//! Tests of the keyspace and the durable class through their public interface.
+//! Tests of the keyspace and its replicas through their public interface.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a test")]
 

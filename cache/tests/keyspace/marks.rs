@@ -2,10 +2,8 @@
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
-use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Batch, Budget, Classes, End, MarkLimits};
-use triune_transport::GroupId;
+use triune_cache::{Batch, End, MarkLimits};
 
 use crate::Client;
 use crate::durable::{Replica, STAMP, batch};
@@ -36,7 +34,7 @@ const STORES: [&str; 20] = [
 
 fn transaction(db: u8, commands: &'static str) -> Txn {
     let step = |command: &'static str| Step::command(db, &Vec::from_iter(command.split(' ').map(Bytes::from))).unwrap();
-    Txn::new(vec![], commands.split(';').map(step).collect(), vec![]).with_classes(Classes::default())
+    Txn::new(vec![], commands.split(';').map(step).collect(), vec![])
 }
 
 fn commit(replicas: &mut Replicas, txn: &Txn) {
@@ -76,13 +74,7 @@ fn every_way_to_store_a_value_is_limited_for_a_client_a_script_and_a_transaction
 }
 
 #[test]
-fn every_way_to_store_a_value_is_limited_at_an_owner() {
-    for store in STORES {
-        let mut client = Client { db: 8, ..Client::new(1) };
-        client.run(&format!("INVALIDATE k; {}", store.replace(';', "; ")));
-        assert_eq!(client.run("PTTL k"), ":1000", "{store}");
-    }
-
+fn a_value_that_is_restored_or_moved_is_limited() {
     let mut client = Client::new(1);
     client.run("INVALIDATE k moved; SET other v");
     let dump = client.call(&["DUMP", "other"]);
@@ -162,33 +154,6 @@ fn the_values_of_a_source_keep_their_ttl_unless_they_include_a_suspect_one() {
 
     commit(&mut replicas, &Txn::new(vec![], vec![Step::set(8, "k".into(), "stale".into(), None)], vec![]));
     assert_eq!(replicas.run("TTL k"), ":1");
-}
-
-#[test]
-fn a_transaction_marks_a_memory_key_at_the_owner_and_on_every_replica() {
-    for (is_from_source, ttl) in [(false, ":1000"), (true, ":-1")] {
-        let mut owner = Client::new(1);
-        let mut txn = Txn { is_from_source, ..transaction(0, "INVALIDATE k;SET k v;DEL other") };
-        txn.memory = Some(owner.keyspace.evaluate(&txn, GroupId(0), 1, STAMP.now_ms));
-        owner.keyspace.commit(&txn, true, STAMP.now_ms);
-        assert_eq!(owner.run("PTTL k"), ttl);
-
-        let mut replicas = Replicas::new();
-        commit(&mut replicas, &txn);
-        let marked = replicas.other.state.keyspace().marked_memory_keys();
-        assert_eq!(marked.len(), 1);
-        assert_eq!(marked, owner.keyspace.marked_memory_keys());
-    }
-}
-
-#[test]
-fn a_replica_pauses_before_it_marks_more_memory_keys_than_its_budget_covers() {
-    let mut replica = Replica::default();
-    let mut pending = Commit::new(transaction(0, "INVALIDATE a b c"), true, STAMP, ReplyPolicy::Discard);
-    assert!(!replica.state.resume_commit(&mut pending, &mut Budget(5_000)));
-    assert!(replica.state.keyspace().marked_memory_keys().is_empty());
-    assert!(replica.state.resume_commit(&mut pending, &mut Budget(50_000)));
-    assert_eq!(replica.state.keyspace().marked_memory_keys().len(), 3);
 }
 
 #[test]

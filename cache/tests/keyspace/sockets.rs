@@ -1,7 +1,7 @@
 //! The differential fuzzer: sends the same random pipelines, cut at random bytes, to a cluster and to `redis-server`.
 //!
 //! It compares replies and keyspace notifications. From time to time the servers exchange all values through `DUMP`
-//! and `RESTORE`. The seed selects the protocol, the class and the member. `tests/clients/redis/test_fuzz.py` runs it.
+//! and `RESTORE`. The seed selects the protocol, the database and the member. `tests/clients/redis/test_fuzz.py` runs it.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;

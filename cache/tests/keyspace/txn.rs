@@ -1,34 +1,28 @@
-//! Transactions over keys of both classes.
+//! The cache's part of a transaction across stores or groups.
 
 use bytes::Bytes;
 use triune_cache::partition::SlotMap;
 use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
-use triune_cache::{Batch, Budget, End, Protocol};
+use triune_cache::{Batch, Budget, End};
 use triune_sim::Rng;
 use triune_transport::GroupId;
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::grammar::Grammar;
-use crate::{Client, readable, request, seeds};
+use crate::{readable, request, seeds};
 
-fn both_classes() -> (Client, Replica) {
-    let mut memory = Client::new(1);
-    let mut durable = Replica::default();
-    memory.run("SET k m; RPUSH list x");
-    durable.run("SET k m; RPUSH list x");
-    (memory, durable)
-}
-
-fn evaluated(memory: &Client, txn: Txn) -> Txn {
-    Txn { memory: Some(memory.keyspace.evaluate(&txn, GroupId(0), 1, memory.now_ms)), ..txn }
+fn filled() -> Replica {
+    let mut replica = Replica::default();
+    replica.run("SET k m; RPUSH list x");
+    replica
 }
 
 #[test]
-fn compares_mean_the_same_in_both_classes() {
+fn a_compare_of_the_value_holds_only_for_a_string() {
     use Test::{Equal, Exists, Greater, Less, Missing, NotEqual};
-    let (memory, durable) = both_classes();
+    let replica = filled();
     let cases: [(_, _, &[Test]); 5] = [
         ("k", "m", &[Exists, Equal]),
         ("k", "a", &[Exists, NotEqual, Greater]),
@@ -36,54 +30,46 @@ fn compares_mean_the_same_in_both_classes() {
         ("list", "x", &[Exists]),
         ("none", "", &[Missing]),
     ];
-    for (db, (key, value, holding)) in cases.into_iter().flat_map(|case| [(0, case), (8, case)]) {
+    for (key, value, holding) in cases {
         for test in [Exists, Missing, Equal, NotEqual, Less, Greater] {
-            let txn =
-                evaluated(&memory, Txn::new(vec![Compare::new(db, key.into(), test, value.into())], vec![], vec![]));
-            assert_eq!(durable.state.compares_hold(&txn, 0), holding.contains(&test), "{txn:?}");
+            let txn = Txn::new(vec![Compare::new(8, key.into(), test, value.into())], vec![], vec![]);
+            assert_eq!(replica.state.compares_hold(&txn, 0), holding.contains(&test), "{txn:?}");
         }
     }
 }
 
 #[test]
-fn steps_see_earlier_steps_and_each_class_stores_its_own_keys() {
-    let (mut memory, mut durable) = both_classes();
+fn steps_see_earlier_steps_of_their_database() {
+    let mut replica = filled();
+    replica.run("SELECT 0; SET k m");
     let steps = vec![
         Step::set(0, "k".into(), "new".into(), Some(50)).with_previous(true),
         Step::delete(8, "k".into()),
         Step::get(0, "k".into()),
         Step::get(8, "k".into()),
     ];
-    let txn = evaluated(&memory, Txn::new(vec![], vec![Step::get(0, "list".into())], steps));
-    let results = durable.state.commit(&txn, false, STAMP).unwrap().into_iter();
+    let txn = Txn::new(vec![], vec![Step::get(8, "list".into())], steps);
+    let results = replica.state.commit(&txn, false, STAMP).unwrap().into_iter();
     let results: Vec<_> = results.map(|result| (result.existed, result.value)).collect();
     assert_eq!(results, [(true, Some("m".into())), (true, None), (true, Some("new".into())), (false, None)]);
-    memory.keyspace.commit(&txn, false, memory.now_ms);
-    assert_eq!((memory.run("GET k; PTTL k").as_str(), durable.run("GET k").as_str()), ("$3 new :50", "$-1"));
-    assert_eq!(durable.state.keyspace().stats().databases[0].keys, 0);
+    assert_eq!(replica.run("GET k; SELECT 0; GET k; PTTL k"), "$-1 +OK $3 new :50");
 }
 
 #[test]
 fn a_branch_that_cannot_run_changes_nothing() {
-    let (mut memory, mut durable) = both_classes();
-    memory.run("SETRANGE large 1048576 x");
-    memory.keyspace.set_limit(1, Default::default());
+    let mut replica = filled();
     let txn = |step| Txn { bytes_max: 1, ..Txn::new(vec![], vec![Step::delete(8, "k".into()), step], vec![]) };
     for (step, error) in [
-        (Step::get(0, "list".into()), TxnError::WrongType),
         (Step::get(8, "list".into()), TxnError::WrongType),
-        (Step::get(0, "large".into()), TxnError::TooLarge),
         (Step::get(16, "k".into()), TxnError::NoSuchDatabase),
-        (Step::set(0, "a".into(), "1".into(), None), TxnError::OutOfMemory),
         (Step::set(8, "a".into(), "1".into(), None), TxnError::OutOfMemory),
     ] {
-        assert_eq!(durable.state.commit(&evaluated(&memory, txn(step)), true, STAMP), Err(error));
+        assert_eq!(replica.state.commit(&txn(step), true, STAMP), Err(error));
     }
-    assert_eq!(durable.state.commit(&txn(Step::get(0, "k".into())), true, STAMP), Err(TxnError::NotEvaluated));
-    durable.run("SETRANGE large 1048576 x");
+    replica.run("SETRANGE large 1048576 x");
     let many_reads = Txn::new(vec![], vec![Step::get(8, "large".into()); 32], vec![]);
-    assert_eq!(durable.state.check(&many_reads, true, 0).err(), Some(TxnError::TooLarge));
-    assert_eq!(durable.run("GET k"), "$1 m");
+    assert_eq!(replica.state.check(&many_reads, true, 0).err(), Some(TxnError::TooLarge));
+    assert_eq!(replica.run("GET k"), "$1 m");
 }
 
 fn command(db: u8, words: &[impl AsRef<str>]) -> Option<Step> {
@@ -101,7 +87,7 @@ fn replies(results: &[StepResult]) -> Vec<u8> {
 }
 
 #[test]
-fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_skips_reads() {
+fn commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_skips_reads() {
     for seed in seeds(2) {
         let mut grammar = Grammar::new(seed);
         let mut rng = Rng::new(seed);
@@ -109,7 +95,7 @@ fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_s
         let [mut expected, mut leader, mut follower] = [(); 3].map(|()| Durable::default());
         for _ in 0..400 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(24)), seed: rng.next_u64() };
-            let drawn = std::iter::repeat_with(|| grammar.command()).filter(|words| words[0] != "FLUSHALL");
+            let drawn = std::iter::repeat_with(|| grammar.command());
             let (requests, steps): (Vec<_>, _) =
                 drawn.filter_map(|words| Some((request(&words), command(8, &words)?))).take(4).unzip();
             let resp3 = rng.coin();
@@ -131,77 +117,28 @@ fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_s
 }
 
 #[test]
-fn memory_commands_do_what_they_do_in_multi() {
-    for seed in seeds(2) {
-        let mut grammar = Grammar::new(seed);
-        let mut rng = Rng::new(seed);
-        grammar
-            .define("command", "GET <key> | SET <key> % <option>* | SET <key> 1 <option>* | DEL <key>+ | unlink <key>");
-        grammar.define("key", "a | b | c | list");
-        grammar.define(
-            "option",
-            "NX | XX | GET | IFEQ 1 | IFNE 1 | KEEPTTL | PX % | PX % | EX 2 | EX 0 | PXAT 1 | EXAT 999999",
-        );
-        let [mut expected, mut memory] = [Client::new(1), Client::new(1)];
-        for _ in 0..500 {
-            let resp3 = rng.coin();
-            let elapsed_ms = rng.below(900);
-            for client in [&mut expected, &mut memory] {
-                client.now_ms += elapsed_ms;
-                client.protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-                client.run("RPUSH list x");
-            }
-            let drawn = std::iter::repeat_with(|| grammar.command());
-            let (reference, steps): (Vec<_>, _) =
-                drawn.filter_map(|words| command(0, &words).map(|step| (expected.call(&words), step))).take(4).unzip();
-            let txn = evaluated(&memory, Txn { resp3, ..Txn::new(vec![], steps, vec![]) });
-            let results = Durable::default().commit(&txn, true, STAMP).unwrap();
-            memory.keyspace.commit(&txn, true, memory.now_ms);
-            assert_eq!(readable(&replies(&results)), readable(&reference.concat()), "seed {seed}, {txn:?}");
-            let state = "MGET a b c list; PTTL a; PTTL b; PTTL c; PTTL list; TYPE list";
-            assert_eq!(memory.run(state), expected.run(state), "seed {seed}, {txn:?}");
-        }
-    }
-}
-
-#[test]
-fn a_set_does_what_its_reply_says_although_the_key_expires_before_the_commit() {
-    let mut memory = Client::new(1);
-    memory.run("SET a old PX 10; SET b old PX 10; SET c old PX 10");
-    let txn = evaluated(&memory, commands("0 SET a new NX; 0 SET b new XX; 0 SET c new KEEPTTL"));
-    assert_eq!(readable(&replies(&Durable::default().commit(&txn, true, STAMP).unwrap())), "$-1 +OK +OK");
-    memory.now_ms += 20;
-    memory.keyspace.commit(&txn, true, memory.now_ms);
-    assert_eq!(memory.run("MGET a b c"), "*3 $-1 $3 new $-1");
-}
-
-#[test]
 fn commands_keep_their_order_across_databases_and_an_error_undoes_nothing() {
-    let (memory, mut durable) = both_classes();
+    let mut replica = filled();
+    replica.run("SELECT 0; SET k m; RPUSH list x");
     let txn = commands("8 INCR n; 0 GET list; 9 RPUSH jobs a; 8 INCR list; 0 DEL k x; 9 BLPOP none 0; 8 GET n");
-    let results = durable.state.commit(&evaluated(&memory, txn), true, STAMP).unwrap();
+    let results = replica.state.commit(&txn, true, STAMP).unwrap();
     let kinds: Vec<_> = results.iter().map(|result| readable(&result.reply[..4])).collect();
     assert_eq!(kinds, [":1", "-WRO", ":1", "-WRO", ":1", "*-1", "$1"]);
-    let ready = durable.state.take_ready().unwrap();
+    let ready = replica.state.take_ready().unwrap();
     assert!(ready.iter().any(|ready| ready.db == 9 && ready.key == "jobs"), "a blocked pop must wake");
 }
 
 #[test]
-fn a_watch_holds_only_while_its_key_is_unchanged_in_the_place_that_gave_the_version() {
-    for (db, epoch) in [(0, Some(1)), (8, None)] {
-        let (mut memory, mut durable) = both_classes();
-        let version = if db == 0 { &memory.keyspace } else { durable.state.keyspace() }.version(db, b"k", 0);
-        let watch = Watched { db: db.into(), key: "k".into(), version, group: 0, epoch };
-        let holds = |memory: &Client, durable: &Replica, watch: &Watched| {
-            durable.state.compares_hold(&evaluated(memory, Txn { watches: vec![watch.clone()], ..Txn::default() }), 0)
-        };
-        assert!(holds(&memory, &durable, &watch));
-        assert!(!holds(&memory, &durable, &Watched { group: 1, ..watch.clone() }));
-        assert!(!holds(&memory, &durable, &Watched { epoch: Some(2), ..watch.clone() }));
-        memory.run("SET k m");
-        durable.run("SET k m");
-        assert!(!holds(&memory, &durable, &watch));
-    }
+fn a_watch_holds_only_while_its_key_is_unchanged_in_the_group_that_gave_the_version() {
+    let mut replica = filled();
+    let watch = Watched { db: 8, key: "k".into(), version: replica.state.keyspace().version(8, b"k", 0), group: 0 };
+    let holds = |replica: &Replica, watch: &Watched| {
+        replica.state.compares_hold(&Txn { watches: vec![watch.clone()], ..Txn::default() }, 0)
+    };
+    assert!(holds(&replica, &watch));
+    assert!(!holds(&replica, &Watched { group: 1, ..watch.clone() }));
+    replica.run("SET k m");
+    assert!(!holds(&replica, &watch));
 }
 
 #[test]
@@ -215,30 +152,27 @@ fn plain_steps_give_the_same_results_beside_a_command() {
         Step::get(9, "new".into()),
     ];
     let [alone, beside] = [Vec::new(), commands("8 INCR n").success].map(|more| {
-        let (memory, mut durable) = both_classes();
+        let mut replica = filled();
         let txn = Txn::new(Vec::new(), [&steps[..], &more].concat(), Vec::new());
-        let mut results = durable.state.commit(&evaluated(&memory, txn), true, STAMP).unwrap();
+        let mut results = replica.state.commit(&txn, true, STAMP).unwrap();
         results.truncate(steps.len());
-        (results, durable.run("PTTL k; EXISTS list"))
+        (results, replica.run("PTTL k; EXISTS list"))
     });
     assert_eq!(alone, beside);
 }
 
 #[test]
 fn commands_that_cannot_run_are_rejected_before_any_has_run() {
-    let (memory, mut durable) = both_classes();
-    durable.state.set_work_max(100_000);
-    durable.run("SETRANGE large 150000 x");
+    let mut replica = filled();
+    replica.state.set_work_max(100_000);
+    replica.run("SETRANGE large 150000 x");
     for (txn, error) in [
-        (commands("8 DEL k; 0 INCR n"), TxnError::MemoryCommand),
-        (commands("8 DEL k; 0 FLUSHDB"), TxnError::MemoryCommand),
-        (commands("8 FLUSHALL"), TxnError::MemoryCommand),
         (commands("8 DEL k; 8 LCS large large"), TxnError::TooMuchWork),
         (Txn { bytes_max: 1, ..commands("8 DEL k; 8 SADD s x") }, TxnError::OutOfMemory),
     ] {
-        assert_eq!(durable.state.commit(&evaluated(&memory, txn), true, STAMP), Err(error));
+        assert_eq!(replica.state.commit(&txn, true, STAMP), Err(error));
     }
-    assert_eq!(durable.run("GET k"), "$1 m");
+    assert_eq!(replica.run("GET k"), "$1 m");
     assert!(
         ["EVAL x 0", "SELECT 1", "PUBLISH c m", "GET", "MSET a 1 b"]
             .iter()

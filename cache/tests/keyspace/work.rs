@@ -1,4 +1,4 @@
-//! The durable class takes little time for any entry: it rejects long writes, and leaves deletions and reads for later.
+//! A replica takes little time for any entry: it rejects long writes, and leaves deletions and reads for later.
 
 use triune_cache::testing::{BatchExecution, BatchOutcome, DeadRows, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use triune_cache::acl::{Grant, Rules};
 use triune_cache::testing::acl::{Subject, Subjects, User, Users};
-use triune_cache::testing::server::{Client, DurableResult, Effect, Input, UserRequest, UserResult};
-use triune_cache::{Command, End, Flags, Mode, Replies};
+use triune_cache::testing::server::{Client, Effect, Input, UserRequest, UserResult};
+use triune_cache::{Command, Flags, Mode};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, Conn};
@@ -181,18 +181,14 @@ fn a_role_gives_no_command_that_reaches_beyond_its_patterns() {
 #[test]
 fn a_lost_right_reaches_subscribers_transactions_and_blocked_clients() {
     let mut cluster = Cluster::secured(&[user("a", EVERYTHING), user("root", "")]);
-    let [kept, dropped, queued, blocked, durable] = [1; 5].map(|member| cluster.log_in(member, "a"));
+    let [kept, dropped, queued, blocked] = [1; 4].map(|member| cluster.log_in(member, "a"));
     cluster.call(kept, "SUBSCRIBE a");
     cluster.call(dropped, "PSUBSCRIBE *");
     cluster.call(queued, "MULTI;INCR b;INCR a");
     cluster.call(blocked, "BLPOP b 0");
-    cluster.call(durable, "SELECT 8;BLPOP b 0");
-    let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
-    let empty = Replies { end: End::Blocked { timeout_ms: 0 }, ..Replies::default() };
-    cluster.step(1, Input::Durable(call, DurableResult::Replies(empty)));
 
     cluster.set_users(true, &[user("a", "~a &a +@all"), user("root", "")]);
-    for (conn, output) in [(kept, ""), (dropped, "CLOSED"), (blocked, NO_KEY), (durable, NO_KEY)] {
+    for (conn, output) in [(kept, ""), (dropped, "CLOSED"), (blocked, NO_KEY)] {
         cluster.expect(conn, output);
     }
     let reply = cluster.call(queued, "EXEC");
@@ -201,7 +197,7 @@ fn a_lost_right_reaches_subscribers_transactions_and_blocked_clients() {
     cluster.check(root, "RPUSH b x;LLEN b", ":1 :1");
     let log = cluster.call(root, "ACL LOG");
     assert!(
-        log.starts_with("*2 ") && log.contains(":2 $6 reason $3 key $7 context $8 toplevel $6 object $1 b"),
+        log.starts_with("*2 ") && log.contains(":1 $6 reason $3 key $7 context $8 toplevel $6 object $1 b"),
         "{log}"
     );
 }

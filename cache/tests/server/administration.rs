@@ -1,8 +1,7 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
 use triune_cache::testing::server::{Effect, Input, Member, Server, Settings};
-use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Command, Mode};
+use triune_cache::{Command, Mode};
 use triune_transport::NodeId;
 
 use crate::cluster::{Cluster, Conn, FIRST_GROUP, Node, TestClock, id};
@@ -18,18 +17,6 @@ fn listed(reply: &str) -> Vec<u64> {
     let mut ids: Vec<_> = reply.split_whitespace().filter_map(|word| word.strip_prefix("id=")?.parse().ok()).collect();
     ids.sort_unstable();
     ids
-}
-
-#[test]
-fn a_member_that_does_not_know_the_classes_yet_sets_no_eviction_policy() {
-    let mut cluster = Cluster::new();
-    cluster.nodes[1] = Node::start_without_log(1, cluster.now, Settings::default());
-    let conn = cluster.connect(1);
-    cluster.check(conn, "SELECT 8", "+OK");
-    cluster.check(conn, "CONFIG SET maxmemory-policy allkeys-lru", "");
-    cluster.advance(5_000);
-    assert!(cluster.output(conn).starts_with("-LOADING"));
-    assert!(call(&mut cluster, conn, "CONFIG GET cache-durable-policy").ends_with("noeviction"));
 }
 
 #[test]
@@ -64,24 +51,16 @@ fn concurrent_assignments_end_with_one_value() {
 }
 
 #[test]
-fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
+fn key_events_reach_a_subscriber_on_another_member() {
     let mut cluster = Cluster::new();
     let writer = cluster.connect(0);
     let subscriber = cluster.connect(2);
-    call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Klx;SUBSCRIBE __keyspace@0__:k __keyspace@8__:k");
+    call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Klx;SUBSCRIBE __keyspace@0__:k");
     let messages =
-        |db| ["$5 rpush", "$7 expired"].map(|event| format!("*3 $7 message $16 __keyspace@{db}__:k {event}")).join(" ");
+        ["$5 rpush", "$7 expired"].map(|event| format!("*3 $7 message $16 __keyspace@0__:k {event}")).join(" ");
     cluster.check(writer, "RPUSH k a;PEXPIRE k 50", ":1 :1");
     cluster.advance(300);
-    cluster.expect(subscriber, &messages(0));
-
-    let mut replica = Durable::default();
-    let commands = "RPUSH k a\nPEXPIRE k 50\n".into();
-    replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Discard);
-    replica.expire(Stamp { now_ms: 99, seed: 2 }, 10);
-    assert!(cluster.nodes[2].server.wants_durable_changes());
-    cluster.step(2, Input::DurableChanges(FIRST_GROUP, replica.take_changes(None).unwrap()));
-    cluster.expect(subscriber, &messages(8));
+    cluster.expect(subscriber, &messages);
 }
 
 #[test]
@@ -149,8 +128,11 @@ fn unblocking_a_client_loses_no_element() {
     cluster.check(blocked, "BLPOP q 0;BLPOP q 0", "");
     let unblock = format!("CLIENT UNBLOCK {}", blocked.1.0);
     cluster.check(admin, &unblock, ":1");
+
+    // The second pop has been woken, and is in the log when it is unblocked.
+    cluster.send(writer, "RPUSH q a");
+    assert!(cluster.serve_next(0) && cluster.apply(1) && cluster.serve_next(1));
     cluster.send(admin, &unblock);
-    cluster.check(writer, "RPUSH q a", ":1");
     cluster.expect(blocked, "*-1 *2 $1 q $1 a");
 }
 
@@ -160,8 +142,9 @@ fn a_blocked_pop_ignores_a_value_of_another_type() {
     let [list, zset, writer] = [1, 2, 0].map(|member| cluster.connect(member));
     cluster.check(list, "BLPOP k 0", "");
     cluster.check(zset, "BZPOPMIN k 0", "");
-    cluster.check(writer, "ZADD k 1 a;RPUSH k b", ":1 :1");
+    cluster.check(writer, "ZADD k 1 a", ":1");
     cluster.expect(zset, "*3 $1 k $1 a $1 1");
+    cluster.check(writer, "RPUSH k b", ":1");
     cluster.expect(list, "*2 $1 k $1 b");
 }
 
@@ -289,21 +272,20 @@ fn members_with_similar_disk_ids_give_out_different_client_ids() {
 }
 
 #[test]
-fn waitaof_tells_whether_the_database_is_on_disk() {
+fn waitaof_reports_that_the_writes_are_on_disk() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
-    assert!(call(&mut cluster, conn, "WAITAOF 1 0 0").starts_with("-ERR"));
-    cluster.check(conn, "WAITAOF 0 0 0;SELECT 8;WAITAOF 1 0 0;MODULE LIST", "*2 :0 :0 +OK *2 :1 :0 *0");
+    cluster.check(conn, "WAITAOF 1 0 0;MODULE LIST", "*2 :1 :0 *0");
 }
 
 #[test]
-fn a_field_that_expires_is_notified_and_leaves_the_near_cache() {
+fn a_field_that_expires_is_notified() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     let subscriber = cluster.connect(2);
     call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Khg;SUBSCRIBE __keyspace@0__:h");
     cluster.check(conn, "HSETEX h PX 150 FIELDS 1 f v", ":1");
-    (0..20).for_each(|_| cluster.check(conn, "HGET h f", "$1 v"));
+    cluster.check(conn, "HGET h f", "$1 v");
     cluster.advance(160);
     cluster.check(conn, "HGET h f", "$-1");
     cluster.advance(200);

@@ -1,4 +1,4 @@
-//! The test cluster. Elections and leases are modelled here; the consensus crate tests the real ones.
+//! The test cluster. Elections, leases and the log are modelled here; the consensus crate tests the real ones.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,9 +12,11 @@ use triune_cache::testing::server::{
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use crate::log::{Event, Log};
+
 pub(crate) const FIRST_GROUP: GroupId = GroupId(0);
 
-/// Calls [`Server::check_invariants`] after some of the steps, because it visits every key.
+/// Calls [`Server::check_invariants`] after some of the steps, because it visits every connection.
 #[derive(Default)]
 pub(crate) struct Auditor(u64);
 
@@ -22,6 +24,10 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Nanos,
     pub(crate) epoch: u64,
+    leader: usize,
+    pub(crate) log: Log,
+    /// Whether the test serves the requests to the log itself. They then stay in `effects`.
+    pub(crate) holds_log: bool,
     /// Sender, receiver and frame.
     pub(crate) frames: VecDeque<(usize, usize, Bytes)>,
     /// Effects other than frames and wake-ups.
@@ -33,6 +39,8 @@ pub(crate) struct Node {
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
     pub(crate) lease_requests: usize,
+    /// What the log has produced for this member, which has not applied it yet.
+    unapplied: VecDeque<Input>,
     auditor: Auditor,
 }
 
@@ -40,15 +48,16 @@ pub(crate) struct Node {
 pub(crate) struct TestClock {
     now: Nanos,
     pub(crate) lease: Cell<Option<Lease>>,
-    /// Makes the lease expire in the middle of the next step.
-    pub(crate) revoke_after_read: Cell<bool>,
+    /// The lease ends after this many further reads. 0 means never.
+    pub(crate) reads_left: Cell<u32>,
 }
 
 pub(crate) type Conn = (usize, ConnectionId);
 
 impl Clock for TestClock {
     fn read(&self) -> Reading {
-        let lease = if self.revoke_after_read.take() { self.lease.take() } else { self.lease.get() };
+        let reads_left = self.reads_left.replace(self.reads_left.get().saturating_sub(1));
+        let lease = if reads_left == 1 { self.lease.take() } else { self.lease.get() };
         let mut reading = Reading { now: self.now, unix_ms: self.now.as_millis(), ..Reading::default() };
         reading.leases.set(GroupId(0), lease);
         reading
@@ -70,14 +79,6 @@ impl Node {
     }
 
     pub(crate) fn start_with(index: usize, now: Nanos, settings: Settings) -> Self {
-        let mut node = Self::start_without_log(index, now, settings);
-        let ownership = Ownership { owner_number: 1, ..Ownership::default() };
-        node.server.step(&node.clock, Input::Ownership(FIRST_GROUP, Box::new(ownership)));
-        node
-    }
-
-    /// Starts a member that has not applied the registration of the first owner yet.
-    pub(crate) fn start_without_log(index: usize, now: Nanos, settings: Settings) -> Self {
         let clock = TestClock { now, ..TestClock::default() };
         let mut server = Server::new(Settings { node: id(index), seed: now.0 + index as u64, ..settings }, &clock);
         let member = |index| Member {
@@ -86,18 +87,44 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
-        Self { server, clock, isolated: false, lease_requests: 0, auditor: Auditor::default() }
+        let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+        server.step(&clock, Input::Ownership(FIRST_GROUP, Box::new(ownership)));
+        Self {
+            server,
+            clock,
+            isolated: false,
+            lease_requests: 0,
+            unapplied: VecDeque::new(),
+            auditor: Auditor::default(),
+        }
     }
 }
 
 impl Cluster {
-    /// Member 0 is the owner.
+    /// Member 0 leads.
     pub(crate) fn new() -> Self {
+        Self::with(&Settings::default())
+    }
+
+    pub(crate) fn with(settings: &Settings) -> Self {
         let now = Nanos::from_secs(1000);
-        let nodes = (0..3).map(|index| Node::start(index, now)).collect();
-        let mut cluster = Self { nodes, now, epoch: 0, frames: VecDeque::new(), effects: Vec::new() };
+        let mut cluster = Self {
+            nodes: (0..3).map(|index| Node::start_with(index, now, settings.clone())).collect(),
+            now,
+            epoch: 0,
+            leader: 0,
+            log: Log::default(),
+            holds_log: false,
+            frames: VecDeque::new(),
+            effects: Vec::new(),
+        };
         cluster.elect(0);
         cluster
+    }
+
+    /// Leaves the requests to the log to the test.
+    pub(crate) fn holding_log(self) -> Self {
+        Self { holds_log: true, ..self }
     }
 
     /// Starts a term with an endless lease. Isolated members do not learn of it.
@@ -115,6 +142,7 @@ impl Cluster {
 
     pub(crate) fn begin_term(&mut self, leader: usize) {
         self.epoch += 1;
+        self.leader = leader;
         self.step(leader, Input::Leader(FIRST_GROUP, Some(id(leader)), self.epoch));
         self.step(leader, Input::Begin(FIRST_GROUP, self.epoch));
     }
@@ -134,15 +162,70 @@ impl Cluster {
         }
     }
 
+    /// Delivers frames and serves the log until nothing is left to do.
     pub(crate) fn deliver(&mut self) {
-        while let Some((from, to, frame)) = self.frames.pop_front() {
-            self.step(to, Input::Frame(id(from), frame));
+        loop {
+            while let Some((from, to, frame)) = self.frames.pop_front() {
+                self.step(to, Input::Frame(id(from), frame));
+            }
+            let mut has_progress = false;
+            for index in 0..3 {
+                if !self.nodes[index].isolated {
+                    has_progress |= !self.holds_log && self.has_leader() && self.serve_next(index);
+                    has_progress |= self.apply(index);
+                }
+            }
+            if !has_progress {
+                return;
+            }
         }
+    }
+
+    /// Runs the member's oldest request on the log. Returns false if it has none.
+    pub(crate) fn serve_next(&mut self, index: usize) -> bool {
+        let is_request =
+            |(member, effect): &mut (usize, Effect)| *member == index && matches!(effect, Effect::Durable(..));
+        let Some((_, Effect::Durable(call, _, request))) = self.effects.extract_if(.., is_request).next() else {
+            return false;
+        };
+        let result = self.log.serve(request, self.now);
+        self.replicate_log();
+        self.nodes[index].unapplied.push_back(Input::Durable(call, result));
+        true
+    }
+
+    /// Passes the new events of the log to the members. They take effect with [`Self::apply`].
+    pub(crate) fn replicate_log(&mut self) {
+        let events = std::mem::take(&mut self.log.events);
+        self.replicate(&events);
+    }
+
+    pub(crate) fn replicate(&mut self, events: &[Event]) {
+        for node in &mut self.nodes {
+            node.unapplied.extend(events.iter().cloned().map(Input::from));
+        }
+    }
+
+    /// Lets the member catch up with the log. Returns false if it was not behind.
+    pub(crate) fn apply(&mut self, index: usize) -> bool {
+        let was_behind = !self.nodes[index].unapplied.is_empty();
+        while let Some(input) = self.nodes[index].unapplied.pop_front() {
+            self.step(index, input);
+        }
+        was_behind
+    }
+
+    fn has_leader(&self) -> bool {
+        !self.nodes[self.leader].isolated
     }
 
     pub(crate) fn advance(&mut self, ms: u64) {
         for _ in 0..ms / 10 {
             self.now = self.now.after(Nanos::from_millis(10));
+            if !self.holds_log && self.has_leader() {
+                self.log.expire(self.now);
+                self.replicate_log();
+            }
             (0..3).for_each(|index| self.wake_if_due(index));
             self.deliver();
         }
@@ -207,10 +290,13 @@ impl Cluster {
                         self.frames.push_back((index, to, frame));
                     }
                 }
-                Effect::Wake(_) => {}
+                Effect::Wake(_) | Effect::Policy(_) | Effect::Routing => {}
+                Effect::Cancel(call) if !self.holds_log => self.effects.retain(|(member, effect)| {
+                    *member != index || !matches!(effect, Effect::Durable(waiting, ..) if *waiting == call)
+                }),
                 // The tests grant and revoke the leases themselves.
                 Effect::Lease(_) => self.nodes[index].lease_requests += 1,
-                // Every owner counts as the first, so it starts empty. `slots/` tests how owners inherit values.
+                // Every owner counts as the first. `slots/` tests how one owner follows another.
                 Effect::Durable(call, _, DurableRequest::InTerm(_, request))
                     if matches!(*request, DurableRequest::Step(Step::RegisterOwner(_))) =>
                 {
@@ -220,6 +306,13 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Returns a cluster and a connection to each member.
+pub(crate) fn start() -> (Cluster, [Conn; 3]) {
+    let mut cluster = Cluster::new();
+    let conns = [0, 1, 2].map(|member| cluster.connect(member));
+    (cluster, conns)
 }
 
 pub(crate) fn id(index: usize) -> NodeId {

@@ -1,23 +1,17 @@
-//! Seeded runs of near-cache entries, fill tokens, read-through and tracking, with crashes, pauses, partitions,
-//! leadership transfers, expiry, eviction, flushes and unreliable frames. `tests/guarantees.md` defines the
-//! invariants.
+//! Seeded runs of fill tokens and tracking, with crashes, pauses, partitions, leadership transfers, expiry, flushes,
+//! unreliable frames, and members that apply the log late. `tests/guarantees.md` defines the invariants.
 //!
 //! Values are rising numbers. A key's floor is the highest one that was acknowledged, and no later read may be lower.
-//! Unlike in `seeds.rs`, a step is much shorter than the near-cache TTL. `SEED` is the first seed, and `SEEDS` their
-//! number.
+//! `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use triune_cache::testing::server::{Effect, Input, Settings};
-use triune_cache::txn::TxnId;
-use triune_cache::{Load, SourceEvent, SourceValue};
+use triune_cache::testing::server::Input;
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, Conn, FIRST_GROUP, Node, id};
-use crate::failover::set_txn;
-use crate::near;
 
 #[test]
 #[ignore = "slow: .ci/run has it"]
@@ -26,21 +20,17 @@ fn no_copy_of_a_value_is_stale_under_faults() {
     for seed in crate::seeds(3) {
         seen.extend(Simulation::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
-    assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "rejected fill", "sync"].into());
+    assert_eq!(seen, ["fill", "rejected fill"].into());
 }
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn each_checker_catches_a_planted_mistake() {
     for (mistake, invariant) in [
-        (Mistake::CommitBeforeRecall, "I2:"),
-        (Mistake::AcknowledgeBeforeSync, "I2:"),
+        (Mistake::AcknowledgeBeforeCommit, "I2:"),
         (Mistake::FillWithoutToken, "I4:"),
-        (Mistake::OwnerDoesNotWait, "I5:"),
         (Mistake::TokenEndsEarly, "I6:"),
         (Mistake::CacheSurvivesReconnect, "I8:"),
-        (Mistake::NoMemoryLimit, "I9:"),
-        (Mistake::AbortIsApplied, "I12:"),
     ] {
         let is_caught =
             |seed| Simulation::new(seed, Some(mistake)).run().is_err_and(|error| error.starts_with(invariant));
@@ -50,14 +40,10 @@ fn each_checker_catches_a_planted_mistake() {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mistake {
-    CommitBeforeRecall,
-    AcknowledgeBeforeSync,
+    AcknowledgeBeforeCommit,
     FillWithoutToken,
-    OwnerDoesNotWait,
     TokenEndsEarly,
     CacheSurvivesReconnect,
-    NoMemoryLimit,
-    AbortIsApplied,
 }
 
 type Floors = BTreeMap<String, u64>;
@@ -70,28 +56,16 @@ struct Simulation {
     heartbeat_at: Nanos,
     paused: Option<usize>,
     clients: Vec<Client>,
-    /// One key for the writer at each member, then [`ASIDE`] and [`BOUND`].
-    keys: [String; 5],
+    /// One key for the writer at each member, then [`ASIDE`].
+    keys: [String; 4],
     floors: Floors,
     /// It is also the current value of the database behind [`ASIDE`].
     last_value: u64,
-    aborted: BTreeSet<u64>,
-    source: Source,
-    /// Changes with every term and flush, which revoke all fill tokens. `u64::MAX` while a flush may be in flight.
+    /// Changes with every flush, which revokes all fill tokens. `u64::MAX` while a flush may be in flight.
     era: u64,
     /// The era of each token of [`HERD`], and when it was requested and received.
     tokens: Vec<(u64, Nanos, Nanos)>,
     seen: BTreeSet<&'static str>,
-}
-
-/// The store behind [`BOUND`]. The value of its one key is its revision.
-#[derive(Default)]
-struct Source {
-    committed: u64,
-    applied: [u64; 3],
-    synced: [u64; 3],
-    /// Each with its member and the revision that it reads.
-    loads: Vec<(usize, Load, u64)>,
 }
 
 struct Client {
@@ -118,9 +92,6 @@ enum State {
     Reading(String, Floors),
     Writing(String, u64),
     Flushing,
-    /// The value, the term, and whether the transaction is visible on other members.
-    Committing(u64, u64, bool),
-    Syncing(u64),
     Missing,
     /// The token and the value from the database.
     Loading(String, u64),
@@ -144,11 +115,9 @@ impl Simulation {
             heartbeat_at: Nanos::ZERO,
             paused: None,
             clients,
-            keys: ["a", "b", "c", ASIDE, BOUND].map(Into::into),
+            keys: ["a", "b", "c", ASIDE].map(Into::into),
             floors: Floors::new(),
             last_value: 0,
-            aborted: BTreeSet::new(),
-            source: Source::default(),
             era: 0,
             tokens: Vec::new(),
             seen: BTreeSet::new(),
@@ -188,7 +157,7 @@ impl Simulation {
             4 => self.restart(member),
             _ => {}
         }
-        // A transfer revokes the lease immediately, although near-cache entries are still alive.
+        // A transfer revokes the lease immediately.
         if let Some(leader) = self.leader.take_if(|_| self.rng.coin()) {
             self.cluster.nodes[leader].clock.lease.set(None);
             self.heartbeat_at = Nanos::ZERO;
@@ -196,14 +165,8 @@ impl Simulation {
     }
 
     fn restart(&mut self, member: usize) {
-        let maxmemory = if self.makes(Mistake::NoMemoryLimit) { 0 } else { MAXMEMORY };
-        let mut settings = Settings { maxmemory, policy: "volatile-ttl".parse().unwrap(), ..near::settings() };
-        if self.makes(Mistake::OwnerDoesNotWait) {
-            settings.near_cache_ttl = Nanos::from_millis(if member == 0 { 200 } else { 1 });
-        }
-        self.cluster.nodes[member] = Node::start_with(member, self.cluster.now, settings);
+        self.cluster.nodes[member] = Node::start(member, self.cluster.now);
         self.cluster.effects.retain(|(at, _)| *at != member);
-        self.source.loads.retain(|(at, ..)| *at != member);
         self.leader.take_if(|leader| *leader == member);
         (member..self.clients.len()).step_by(3).for_each(|index| self.reconnect(index));
     }
@@ -216,7 +179,6 @@ impl Simulation {
             // A write without a reply may still take effect at any time.
             State::Writing(..) => self.keys[client.conn.0].push('+'),
             State::Flushing => self.era = u64::MAX,
-            state @ State::Committing(..) => client.state = state,
             _ => {}
         }
         if client.role == Role::Tracker {
@@ -241,7 +203,7 @@ impl Simulation {
         let member = self.rng.index(3).unwrap();
         if self.is_reachable(member) {
             self.step_consensus(member);
-            self.step_source(member);
+            self.step_log(member);
         }
         (0..3).filter(|member| self.paused != Some(*member)).for_each(|member| self.cluster.wake_if_due(member));
         for (from, to, frame) in mem::take(&mut self.cluster.frames) {
@@ -254,19 +216,13 @@ impl Simulation {
                 self.cluster.step(to, Input::Frame(id(from), frame));
             }
         }
-        (0..self.clients.len()).try_for_each(|index| self.step_client(index))?;
-        let stats = self.leader.and_then(|leader| self.cluster.nodes[leader].server.stats()).unwrap_or_default();
-        self.seen.extend((stats.evicted > 0).then_some("eviction"));
-        // As in Redis, the last write may exceed the limit.
-        require(stats.used_bytes <= MAXMEMORY + BALLAST_BYTES + 2000, || {
-            format!("I9: {} bytes are used", stats.used_bytes)
-        })
+        (0..self.clients.len()).try_for_each(|index| self.step_client(index))
     }
 
     fn step_consensus(&mut self, member: usize) {
         let now = self.cluster.now;
         if now.since(self.heartbeat_at) >= LEASE {
-            (self.leader, self.era) = (Some(member), self.cluster.epoch << 32);
+            self.leader = Some(member);
             self.cluster.begin_term(member);
         }
         if self.leader == Some(member) {
@@ -278,29 +234,15 @@ impl Simulation {
         }
     }
 
-    /// Members apply changes late, and changes overtake the results of loads.
-    fn step_source(&mut self, member: usize) {
-        let Source { committed, applied, synced, loads } = &mut self.source;
-        for (at, effect) in self.cluster.effects.extract_if(.., |(_, effect)| !matches!(effect, Effect::Prepared(..))) {
-            match effect {
-                Effect::Load(load) => loads.push((at, load, *committed)),
-                Effect::Synced(revision) => synced[at] = revision,
-                _ => {}
-            }
+    /// A member applies the log late, so the entries of others can precede the results of its own requests.
+    fn step_log(&mut self, member: usize) {
+        if self.leader.is_some_and(|leader| self.is_reachable(leader)) {
+            self.cluster.log.expire(self.cluster.now);
+            self.cluster.replicate_log();
+            while self.rng.below(4) > 0 && self.cluster.serve_next(member) {}
         }
-        let value = |revision: u64| Some(revision.to_string().into());
-        while applied[member] < *committed && self.rng.coin() {
-            applied[member] += 1;
-            let changed = SourceEvent::Changed(applied[member], vec![("/users/1".into(), value(applied[member]))]);
-            self.cluster
-                .step(member, Input::Source(if self.rng.below(20) == 0 { SourceEvent::Reset } else { changed }));
-        }
-        let is_due = |(at, _, revision): &mut (usize, Load, u64)| {
-            *at == member && *revision <= applied[member] && self.rng.coin()
-        };
-        for (_, load, revision) in loads.extract_if(.., is_due) {
-            let result = Some(SourceValue { revision, value: value(revision) });
-            self.cluster.step(member, Input::Source(SourceEvent::Loaded(load, result)));
+        if self.rng.below(4) > 0 {
+            self.cluster.apply(member);
         }
     }
 
@@ -319,7 +261,7 @@ impl Simulation {
         let reply = if role == Role::Tracker { self.clients[index].update_cache(&output) } else { output };
         let state = mem::replace(&mut self.clients[index].state, State::Idle);
         self.clients[index].state = match state {
-            State::Idle if role == Role::Reader || self.rng.below(6) == 0 => self.invoke(index)?,
+            State::Idle if role == Role::Reader || self.rng.below(6) == 0 => self.invoke(index),
             _ if reply.is_empty() => self.proceed(conn, state),
             _ if reply.starts_with("-LOADING") => State::Idle,
             _ => self.on_reply(index, state, &reply)?,
@@ -327,21 +269,19 @@ impl Simulation {
         Ok(())
     }
 
-    fn invoke(&mut self, index: usize) -> Result<State, String> {
+    fn invoke(&mut self, index: usize) -> State {
         let Client { role, conn, ref cache, .. } = self.clients[index];
         self.last_value += 1;
         let value = self.last_value;
         let own = self.keys[conn.0].clone();
         let (command, state) = match (role, self.rng.below(40)) {
-            (Role::Reader, _) => return self.read_hot_key(index),
+            (Role::Reader, _) => {
+                let key = self.rng.pick(&self.keys).unwrap().clone();
+                (format!("GET {key}"), State::Reading(key, self.floors.clone()))
+            }
             (Role::Tracker, _) => {
                 let key = self.rng.pick(&self.keys).filter(|key| !cache.contains_key(*key)).map_or("none", |key| key);
-                // A transaction's invalidations are sent when the owner applies it.
-                let mut floors = self.floors.clone();
-                for writer in self.clients.iter().filter(|client| matches!(client.state, State::Committing(..))) {
-                    floors.remove(&self.keys[writer.conn.0]);
-                }
-                (format!("GET {key}"), State::Reading(key.into(), floors))
+                (format!("GET {key}"), State::Reading(key.into(), self.floors.clone()))
             }
             (Role::Loader, 0..30) => (format!("FILL.GET {ASIDE} 100 50"), State::Missing),
             (Role::Loader, _) => {
@@ -353,92 +293,28 @@ impl Simulation {
                 ("FLUSHDB".into(), State::Flushing)
             }
             (Role::Writer, 1..8) => (format!("DEL {ASIDE}"), State::Writing(ASIDE.into(), value)),
-            (Role::Writer, 8..12) => {
-                let command = format!("SET ballast{value} {} EX 900", "x".repeat(BALLAST_BYTES as usize));
-                (command, State::Writing("ballast".into(), 0))
-            }
-            (Role::Writer, 12..18) => {
-                self.source.committed += 1;
-                self.cluster.step(conn.0, Input::Sync(self.source.committed));
-                return Ok(State::Syncing(self.source.committed));
-            }
-            (Role::Writer, 18..26) => {
-                let Some(leader) = self.leader.filter(|leader| self.is_reachable(*leader)) else {
-                    return Ok(State::Idle);
-                };
-                self.cluster.step(leader, Input::Prepare(TxnId(value), set_txn(&own, &value.to_string())));
-                if self.makes(Mistake::CommitBeforeRecall) {
+            (Role::Writer, _) => {
+                if self.makes(Mistake::AcknowledgeBeforeCommit) {
                     self.raise_floor(&own, value);
                 }
-                return Ok(State::Committing(value, self.cluster.epoch, false));
-            }
-            (Role::Writer, _) => {
                 (format!("SET {own} {value} PX {}", 1 + self.rng.below(400)), State::Writing(own, value))
             }
         };
         self.cluster.send(conn, &command);
-        Ok(state)
-    }
-
-    fn read_hot_key(&mut self, index: usize) -> Result<State, String> {
-        let conn = self.clients[index].conn;
-        let key = self.keys[(self.cluster.now.as_millis() / 200) as usize % self.keys.len()].clone();
-        let hits = |cluster: &Cluster| cluster.nodes[conn.0].server.counters().near_hits;
-        let before = hits(&self.cluster);
-        self.cluster.send(conn, &format!("GET {key}"));
-        let floors = self.floors.get(&key).map(|floor| (key.clone(), *floor)).into_iter().collect();
-        if hits(&self.cluster) == before {
-            return Ok(State::Reading(key, floors));
-        }
-        self.seen.insert("near hit");
-        let reply = self.cluster.output(conn);
-        let is_cut_off = !self.is_reachable(conn.0);
-        // No recall reaches such an entry, so the owner should have waited for its expiry.
-        let blame = |error: String| if is_cut_off { format!("I5: an unknown copy caused {error}") } else { error };
-        self.on_reply(index, State::Reading(key, floors), &reply).map_err(blame)
+        state
     }
 
     /// Continues the work that needs no reply.
     fn proceed(&mut self, conn: Conn, state: State) -> State {
         match state {
-            State::Syncing(revision)
-                if self.source.synced[conn.0] >= revision || self.makes(Mistake::AcknowledgeBeforeSync) =>
-            {
-                self.seen.insert("sync");
-                self.raise_floor(BOUND, revision)
-            }
             State::Loading(token, value) if self.rng.below(10) == 0 => {
                 let (name, token) =
                     if self.makes(Mistake::FillWithoutToken) { ("SETNX", "") } else { ("FILL.SET", &*token) };
                 self.cluster.send(conn, &format!("{name} {ASIDE} {token} {value}"));
                 State::Filling
             }
-            State::Committing(value, epoch, is_visible) => match self.leader.filter(|_| epoch == self.cluster.epoch) {
-                Some(leader) if self.is_reachable(leader) && self.rng.coin() => {
-                    self.step_txn(leader, conn, value, is_visible)
-                }
-                Some(_) => state,
-                None => State::Idle,
-            },
             state => state,
         }
-    }
-
-    fn step_txn(&mut self, leader: usize, conn: Conn, value: u64, is_visible: bool) -> State {
-        if is_visible || self.rng.below(4) == 0 {
-            self.aborted.extend((!is_visible).then_some(value));
-            self.seen.insert(if is_visible { "commit" } else { "abort" });
-            let is_applied = is_visible || self.makes(Mistake::AbortIsApplied);
-            let held = (is_applied || self.rng.coin()).then_some(is_applied);
-            self.cluster.step(leader, Input::Conclude(TxnId(value), held));
-            return State::Idle;
-        }
-        let is_ours = |(_, effect): &mut _| matches!(effect, &mut Effect::Prepared(id, _) if id.0 == value);
-        let is_prepared = self.cluster.effects.extract_if(.., is_ours).next().is_some();
-        if is_prepared {
-            self.raise_floor(&self.keys[conn.0].clone(), value);
-        }
-        State::Committing(value, self.cluster.epoch, is_prepared)
     }
 
     fn on_reply(&mut self, index: usize, state: State, reply: &str) -> Result<State, String> {
@@ -467,15 +343,12 @@ impl Simulation {
         if let Some(value) = reply.split_once(' ').map(|(_, value)| value.parse::<u64>().unwrap()) {
             let invariant = if key == ASIDE { "I4" } else { "I2" };
             require(value >= floor(key), || format!("{invariant}: {key} is {value} after {}", floor(key)))?;
-            if key != ASIDE && key != BOUND {
-                require(!self.aborted.contains(&value), || format!("I12: read the aborted value {value}"))?;
-                // What one client has seen, all must see.
+            // What one client has seen, all must see.
+            if key != ASIDE {
                 self.raise_floor(key, value);
             }
-        } else {
-            require(key != BOUND, || "the bound key is missing".into())?;
         }
-        // The owner's reply follows the invalidations of all earlier writes.
+        // A reply follows the invalidations of all earlier writes.
         let stale = self.clients[index].cache.iter().find(|(key, value)| **value < floor(key));
         require(stale.is_none(), || format!("I8: {stale:?} is still cached after {floors:?}"))
     }
@@ -523,9 +396,6 @@ fn require(holds: bool, error: impl FnOnce() -> String) -> Result<(), String> {
 const ROLES: [Role; 4] = [Role::Reader, Role::Writer, Role::Loader, Role::Tracker];
 /// Filled by loaders, and deleted by writers after they have changed its database.
 const ASIDE: &str = "aside";
-const BOUND: &str = "u:1";
 const HERD: &str = "herd";
 const TOKEN_MS: u64 = 150;
 const LEASE: Nanos = Nanos::from_millis(200);
-const MAXMEMORY: u64 = 10_000;
-const BALLAST_BYTES: u64 = 4000;

@@ -1,4 +1,4 @@
-//! Commands in a healthy cluster, at the owner and through other members.
+//! Commands in a healthy cluster, at the leader and at the other members.
 
 use triune_cache::testing::server::{DurableResult, Effect, Input, UserResult};
 use triune_cache::{Command, End, Mode, ReadyKey, Replies};
@@ -28,20 +28,18 @@ fn a_transaction_mixes_data_and_connection_commands_and_honours_watches() {
     cluster.check(two, "SELECT 1;INCR a", "+OK :2");
     cluster.check(one, "MULTI;INCR a;EXEC", "+OK +QUEUED *-1");
     cluster.check(one, "WATCH a;MULTI;INCR a;BLPOP none 0;EXEC", "+OK +OK +QUEUED +QUEUED *2 :3 *-1");
-    cluster.send(one, "MULTI;INCR a;SELECT 8;INCR a;EXEC");
-    assert!(cluster.output(one).contains("-EXECABORT"));
-    cluster.check(one, "GET a", "$1 3");
 }
 
 #[test]
-fn blocked_pops_are_served_in_order_time_out_and_end_with_their_connection() {
+fn the_blocked_pops_of_a_member_are_served_in_order_time_out_and_end_with_their_connection() {
     let mut cluster = Cluster::new();
-    let [gone, first, second, third, pusher] = [1, 2, 0, 1, 0].map(|member| cluster.connect(member));
+    let [gone, first, second, third, pusher] = [1, 1, 1, 1, 0].map(|member| cluster.connect(member));
     [gone, first, second, third].into_iter().for_each(|conn| cluster.check(conn, "BLPOP q 20", ""));
     cluster.step(gone.0, Input::EndOfInput(gone.1));
     cluster.expect(gone, "CLOSED");
     cluster.advance(19_990);
-    cluster.check(pusher, "RPUSH q a b;LLEN q", ":2 :0");
+    cluster.check(pusher, "RPUSH q a b", ":2");
+    cluster.check(pusher, "LLEN q", ":0");
     cluster.expect(first, "*2 $1 q $1 a");
     cluster.expect(second, "*2 $1 q $1 b");
     cluster.expect(third, "");
@@ -50,8 +48,8 @@ fn blocked_pops_are_served_in_order_time_out_and_end_with_their_connection() {
 }
 
 #[test]
-fn a_durable_pop_does_not_miss_a_push_that_overtakes_its_answer() {
-    let mut cluster = Cluster::new();
+fn a_pop_does_not_miss_a_push_that_overtakes_its_answer() {
+    let mut cluster = Cluster::new().holding_log();
     let conn = cluster.connect(1);
     cluster.check(conn, "SELECT 8;BLPOP q 1", "+OK");
     cluster.step(1, Input::DurableReady(FIRST_GROUP, Some(vec![ReadyKey { db: 8, key: "q".into(), elements: 1 }])));
@@ -83,11 +81,11 @@ fn a_message_reaches_subscribers_on_every_member() {
 fn a_client_that_does_not_read_gets_bounded_output() {
     let mut cluster = Cluster::new();
     let [subscriber, client] = [0, 1].map(|member| cluster.connect(member));
-    cluster.check(client, "SETRANGE big 999999 x", ":1000000");
-    cluster.send(client, "GET big;GET big;GET big");
+    cluster.check(client, "SETRANGE big 99999 x", ":100000");
+    cluster.send(client, &["GET big"; 3 * 128].join(";"));
     for _ in 0..3 {
         cluster.deliver();
-        assert_eq!(cluster.output(client).len() / 1_000_000, 1);
+        assert_eq!(cluster.output(client).matches('$').count(), 128);
     }
     cluster.send(subscriber, "SUBSCRIBE ch");
     let mut publish = Vec::new();
@@ -98,7 +96,7 @@ fn a_client_that_does_not_read_gets_bounded_output() {
 }
 
 #[test]
-fn a_bulk_load_is_read_no_faster_than_the_owner_takes_it() {
+fn a_bulk_load_is_read_no_faster_than_the_log_takes_it() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     let mut set = Vec::new();
@@ -144,7 +142,8 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
         cluster.send(conn, &format!("{script}QUIT"));
         let closed = (0..50).any(|_| {
             cluster.advance(100);
-            while let Some((member, effect)) = cluster.effects.pop() {
+            let is_for_shell = |(_, effect): &mut (usize, Effect)| !matches!(effect, Effect::Durable(..));
+            for (member, effect) in Vec::from_iter(cluster.effects.extract_if(.., is_for_shell)) {
                 let input = match effect {
                     Effect::User(call, _) => Input::User(call, UserResult::Rejected("ERR no table".into())),
                     Effect::Commit(call, _) => Input::Durable(call, DurableResult::Rejected("ERR no stores".into())),
@@ -161,7 +160,7 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
 
 #[test]
 fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::new().holding_log();
     let conn = cluster.connect(1);
     cluster.send(conn, "SELECT 8;INCR a;PING;INCR a");
     for _ in 0..2 {
@@ -175,13 +174,10 @@ fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
 }
 
 #[test]
-fn a_publisher_waits_for_a_slow_link_but_not_for_the_replies_on_it() {
+fn a_publisher_waits_for_a_slow_link() {
     let mut cluster = Cluster::new();
-    let [publisher, subscriber, reader] = [0, 1, 1].map(|member| cluster.connect(member));
+    let [publisher, subscriber] = [0, 1].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
-    cluster.send(reader, "SETRANGE big 9999999 x;GET big");
-    let (from, to, job) = cluster.frames.pop_front().unwrap();
-    cluster.step(to, Input::Frame(crate::cluster::id(from), job));
     let mut publish = Vec::new();
     triune_cache::encode_request(&[b"PUBLISH", b"ch", &vec![0; 5 << 20]], &mut publish);
     cluster.send_bytes(publisher, &publish.repeat(3));

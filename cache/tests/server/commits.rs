@@ -1,15 +1,12 @@
 //! Transactions that go to the application, which the test simulates.
 
 use bytes::Bytes;
-use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input, Settings};
-use triune_cache::testing::{Durable, Stamp};
-use triune_cache::txn::{Step, Txn, TxnId};
+use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input};
+use triune_cache::txn::{Step, Txn};
 use triune_cache::{End, Mode, Replies};
 
 use crate::access::user;
-use crate::cluster::{Cluster, Conn, Node};
-use crate::near::{settings, start};
-use crate::read_through::load;
+use crate::cluster::{Cluster, Conn, start};
 use crate::tracking::tracker;
 
 /// Answers each command with its name.
@@ -38,23 +35,13 @@ impl Cluster {
         request
     }
 
-    /// Has the owner evaluate the commands of a request.
-    fn prepare(&mut self, request: CommitRequest) {
-        let steps = request.commands.iter().map(|(db, args)| Step::command(*db, args).unwrap()).collect();
+    /// Applies the cache's commands of a request, and returns their replies if its watches hold.
+    fn apply_commit(&mut self, request: CommitRequest) -> Option<Vec<Bytes>> {
+        let steps = request.commands.iter().filter_map(|(db, args)| Step::command(*db, args).ok()).collect();
         let txn = Txn { watches: request.watches, tracker: request.tracker, ..Txn::new(vec![], steps, vec![]) };
-        self.step(0, Input::Prepare(TxnId(1), txn));
-    }
-
-    /// Applies the transaction that the owner has prepared, and returns its replies if its watches held.
-    #[track_caller]
-    fn conclude(&mut self) -> Option<Vec<Bytes>> {
-        let Some((0, Effect::Prepared(id, txn))) = self.effects.pop() else { panic!("nothing is prepared") };
-        let mut durable = Durable::default();
-        let stamp = Stamp { now_ms: 0, seed: 0 };
-        let held = durable.compares_hold(&txn, stamp.now_ms);
-        let results = durable.commit(&txn, held, stamp).unwrap();
-        self.step(0, Input::Conclude(id, Some(held)));
-        held.then(|| results.into_iter().map(|result| result.reply).collect())
+        let results = self.log.commit(&txn, self.now);
+        self.replicate_log();
+        results.map(|results| results.into_iter().map(|result| result.reply).collect())
     }
 }
 
@@ -79,8 +66,6 @@ fn data_and_other_stores_are_committed_together_and_the_rest_follows_in_place() 
     cluster.commit(conn, &body.replace("SELECT 8", "SELECT 9"), failed_guard);
     cluster.expect(conn, "*-1");
     cluster.expect(subscriber, "");
-    let request = cluster.commit(conn, "MULTI;DEL a;SELECT 0;DEL a;EXEC", echo);
-    assert_eq!(describe(&request), "8 DEL a; 0 DEL a", "both classes");
 }
 
 #[test]
@@ -104,13 +89,6 @@ fn a_transaction_with_a_command_that_does_not_fit_is_not_sent() {
     let conn = cluster.connect(0);
     let of_cluster = cluster.connect_as(0, Mode::Cluster);
     for (conn, command, error) in [
-        (
-            conn,
-            "INCR n",
-            "only GET, SET, DEL, UNLINK and INVALIDATE in the databases that --cache-memory-databases names, not 'incr'",
-        ),
-        (conn, "SELECT 8;FLUSHALL", "not 'flushall'"),
-        (conn, "EVAL return 0", "--cache-memory-databases names, not 'eval'"),
         (conn, "SCRIPT LOAD return", "cannot contain 'script|load'"),
         (conn, "SOURCE.WAIT shop 10", "-ERR Command not allowed inside a transaction -EXECABORT"),
         (conn, "MQ.COMMIT group topic 0", "-ERR wrong number of arguments for 'mq.commit' command -EXECABORT"),
@@ -125,7 +103,7 @@ fn a_transaction_with_a_command_that_does_not_fit_is_not_sent() {
 
 #[test]
 fn watches_go_with_the_transaction_but_not_with_a_command_before_it() {
-    for (meanwhile, holds) in [("GET k", true), ("SET k 2", false), ("election", false)] {
+    for (meanwhile, holds) in [("GET k", true), ("SET k 2", false), ("election", true)] {
         let mut cluster = Cluster::new();
         let conn = cluster.connect(1);
         let other = cluster.connect(0);
@@ -135,9 +113,13 @@ fn watches_go_with_the_transaction_but_not_with_a_command_before_it() {
         } else {
             cluster.send(other, meanwhile)
         }
-        let request = cluster.commit(conn, "MULTI;SET k 1;SELECT 8;INCR n;EXEC", echo);
-        cluster.prepare(request);
-        assert_eq!(cluster.conclude(), holds.then(|| vec!["+OK\r\n".into(), ":1\r\n".into()]), "{meanwhile}");
+        cluster.deliver();
+        let request = cluster.commit(conn, "MULTI;SET k 1;KV.DEL row;INCR n;EXEC", echo);
+        assert_eq!(
+            cluster.apply_commit(request),
+            holds.then(|| vec!["+OK\r\n".into(), ":1\r\n".into()]),
+            "{meanwhile}"
+        );
         assert!(cluster.commit(conn, "MULTI;KV.DEL row;EXEC", echo).watches.is_empty());
     }
 }
@@ -157,36 +139,17 @@ fn the_user_goes_along_and_a_guard_that_has_lost_its_right_fails_the_transaction
 
 #[test]
 fn a_commit_is_tracked_like_any_read_and_write() {
-    let (mut cluster, [writer, ..]) = start(&settings());
+    let (mut cluster, [writer, ..]) = start();
     let conn = tracker(&mut cluster, 1, "NOLOOP");
     let dropped = ">2 $10 invalidate *1 $1 k";
     let other = tracker(&mut cluster, 2, "");
     cluster.check(other, "GET k", "_");
-    let request = cluster.commit(conn, "MULTI;SET k 1;GET k;SELECT 8;DEL k;EXEC", echo);
-    cluster.prepare(request);
-    cluster.conclude();
-    cluster.expect(conn, "*4 +SET +GET +OK +DEL");
+    let request = cluster.commit(conn, "MULTI;SET k 1;GET k;KV.DEL row;EXEC", echo);
+    cluster.apply_commit(request);
+    cluster.expect(conn, "*3 +SET +GET +KV.DEL");
     cluster.expect(other, dropped);
     cluster.check(writer, "DEL k", ":1");
     cluster.expect(conn, dropped);
-}
-
-#[test]
-fn a_commit_loads_the_bound_keys_that_it_reads_and_does_not_write_them() {
-    let (mut cluster, [conn, ..]) = start(&settings());
-    let request = cluster.commit(conn, "MULTI;SET u:1 b;GET u:1;SELECT 8;DEL k;EXEC", echo);
-    cluster.prepare(request);
-    load(&mut cluster, 1, Some("a"));
-    let replies = cluster.conclude().unwrap();
-    assert!(replies[0].starts_with(b"-UNSUPPORTED this key is bound") && replies[1] == "$1\r\na\r\n", "{replies:?}");
-}
-
-#[test]
-fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_rejecting_it() {
-    let mut cluster = Cluster::new();
-    cluster.nodes[1] = Node::start_without_log(1, cluster.now, Settings::default());
-    let conn = cluster.connect(1);
-    cluster.check(conn, "MULTI;TXN.ONCE id 9;APPEND k v;EXEC", "+OK +QUEUED +QUEUED");
 }
 
 const ABORTED: &str = "-EXECABORT Transaction discarded because of: ";

@@ -1,9 +1,7 @@
-//! Leases, elections, broken links and key locks, one rule in each test.
+//! Leases, elections and broken links, one rule in each test.
 
-use triune_cache::partition::{Layout, Ownership};
 use triune_cache::testing::server::{DurableResult, Effect, Input};
-use triune_cache::txn::{Step, Txn, TxnId};
-use triune_cache::{Classes, End, Mode, Replies};
+use triune_cache::{End, Mode, Replies};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST_GROUP, id};
@@ -16,39 +14,34 @@ fn kill_owner(cluster: &mut Cluster) {
     (1..3).for_each(|member| cluster.step(member, Input::PeerDown(id(0))));
 }
 
-pub(crate) fn set_txn(key: &str, value: &str) -> Txn {
-    Txn::new(Vec::new(), vec![Step::set(0, key.to_owned().into(), value.to_owned().into(), None)], Vec::new())
+#[test]
+fn a_message_and_its_reply_wait_if_the_lease_ends_while_the_command_runs() {
+    // The owner reads its clock when the request arrives, before it runs, and afterwards.
+    for reads in [1, 2] {
+        let mut cluster = Cluster::new();
+        let [publisher, subscriber] = [0, 1].map(|member| cluster.connect(member));
+        cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+        cluster.nodes[0].clock.reads_left.set(reads);
+        cluster.check(publisher, "PUBLISH ch x;PING", "");
+        cluster.expect(subscriber, "");
+        cluster.grant_lease(0, Nanos::MAX);
+        cluster.expect(publisher, ":1 +PONG");
+        cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
+    }
 }
 
 #[test]
-fn a_reply_waits_if_the_lease_ends_while_its_command_runs() {
+fn a_leader_publishes_only_after_its_term_has_begun() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(0);
-    cluster.nodes[0].clock.revoke_after_read.set(true);
-    cluster.check(conn, "INCR a;INCR a;PING", "");
-    cluster.grant_lease(0, Nanos::MAX);
-    cluster.expect(conn, ":1 :2 +PONG");
-
-    cluster.nodes[0].clock.revoke_after_read.set(true);
-    cluster.check(conn, "INCR a", "");
-    cluster.elect(1);
-    cluster.expect(conn, ":1");
-}
-
-#[test]
-fn a_leader_serves_only_after_its_term_has_begun_and_starts_empty() {
-    let mut cluster = Cluster::new();
-    let conn = cluster.connect(0);
-    cluster.check(conn, "SET a 1", "+OK");
     cluster.epoch = 2;
-    cluster.step(0, Input::Leader(FIRST_GROUP, Some(id(0)), 2));
+    (0..3).for_each(|member| cluster.step(member, Input::Leader(FIRST_GROUP, Some(id(0)), 2)));
     cluster.grant_lease(0, Nanos::MAX);
     // The state machine lags behind the election.
     cluster.step(0, Input::Begin(FIRST_GROUP, 1));
-    cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "2")));
-    cluster.check(conn, "GET a", "");
+    cluster.check(conn, "PUBLISH ch x", "");
     cluster.step(0, Input::Begin(FIRST_GROUP, 2));
-    cluster.expect(conn, "$-1");
+    cluster.expect(conn, ":0");
 }
 
 #[test]
@@ -73,7 +66,7 @@ fn commands_are_held_through_an_election_unless_their_client_hangs_up() {
     cluster.expect(blocked, "*2 $1 q $1 x");
     cluster.expect(held, ":1");
     cluster.expect(redirected, "-MOVED 12182 host:7002");
-    cluster.check(watcher, "MULTI;EXEC", "+OK *-1");
+    cluster.check(watcher, "MULTI;EXEC", "+OK *0");
 }
 
 #[test]
@@ -81,23 +74,23 @@ fn the_hold_limit_depends_on_the_library_and_a_rejected_command_never_runs() {
     for (library, limit_ms) in [("redis-py", 4000), ("''", 2500), ("redis-rs", 200), ("GlidePy", 200)] {
         let mut cluster = Cluster::new();
         let conn = cluster.connect(1);
-        cluster.nodes[0].clock.lease.set(None);
+        cluster.step(1, Input::Leader(FIRST_GROUP, None, cluster.epoch));
         cluster.check(conn, &format!("CLIENT SETINFO LIB-NAME {library};INCR a;INCR a"), "+OK");
         cluster.advance(limit_ms - 100);
         cluster.expect(conn, "");
         cluster.advance(100);
         cluster.expect(conn, &format!("{LOADING} {LOADING}"));
-        cluster.grant_lease(0, Nanos::MAX);
+        cluster.elect(0);
         cluster.check(conn, "INCR a", ":1");
     }
 }
 
 #[test]
-fn a_write_with_an_unknown_outcome_closes_its_connection_instead_of_failing() {
+fn a_publication_with_an_unknown_outcome_closes_its_connection_instead_of_failing() {
     let mut cluster = Cluster::new();
     let [writer, reader] = [1; 2].map(|member| cluster.connect(member));
-    cluster.send(writer, "INCR a");
-    cluster.send(reader, "GET a");
+    cluster.send(writer, "PUBLISH ch x");
+    cluster.send(reader, "PUBSUB NUMPAT");
     kill_owner(&mut cluster);
     cluster.advance(11_000);
     cluster.expect(writer, "CLOSED");
@@ -111,20 +104,18 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
     cluster.nodes[0].clock.lease.set(None);
     cluster.advance(5000);
     assert!(cluster.effects.is_empty());
-    cluster.check(conn, "GET a", "");
+    cluster.check(conn, "PUBLISH ch x", "");
     assert!(matches!(cluster.effects[..], [(0, Effect::Resign(FIRST_GROUP))]));
 }
 
 #[test]
-fn an_owner_without_memory_databases_requests_a_lease_only_to_publish() {
+fn an_owner_requests_a_lease_only_to_publish() {
     let mut cluster = Cluster::new();
-    let layout = Layout::default().with_classes(Classes::ALL_DURABLE);
-    let ownership = Ownership { owner_number: 1, layout, ..Ownership::default() };
-    (0..3).for_each(|member| cluster.step(member, Input::Ownership(FIRST_GROUP, Box::new(ownership.clone()))));
     cluster.elect(1);
+    let conn = cluster.connect(2);
+    cluster.check(conn, "SET k v;GET k", "+OK $1 v");
     cluster.advance(1000);
     assert_eq!(cluster.nodes[1].lease_requests, 0);
-    let conn = cluster.connect(2);
     cluster.check(conn, "PUBLISH channel message", ":0");
     assert_eq!(cluster.nodes[1].lease_requests, 1);
 }
@@ -187,43 +178,9 @@ fn an_unreachable_member_takes_no_element_and_its_subscribers_learn_of_the_gap()
 }
 
 #[test]
-fn a_locked_key_waits_for_its_transaction_and_other_keys_do_not() {
-    let mut cluster = Cluster::new();
-    let [local, remote, scanner] = [0, 1, 0].map(|member| cluster.connect(member));
-    cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "1")));
-    cluster.check(local, "GET b;GET a", "$-1");
-    cluster.check(remote, "MULTI;GET a;EXEC", "+OK +QUEUED");
-    cluster.check(scanner, "DBSIZE", "");
-    cluster.step(0, Input::Prepare(TxnId(2), set_txn("a", "2")));
-    assert_eq!(cluster.effects.len(), 1);
-    cluster.step(0, Input::Conclude(TxnId(1), Some(true)));
-    assert_eq!(cluster.effects.len(), 2);
-    cluster.expect(remote, "*1 $1 1");
-    cluster.expect(scanner, ":1");
-    cluster.check(local, "GET a", "$1 1");
-    cluster.step(0, Input::Conclude(TxnId(2), None));
-    cluster.expect(local, "$1 1");
-}
-
-#[test]
-fn a_new_owner_keeps_the_locks_of_a_transaction_that_voted_under_its_predecessor() {
-    let mut cluster = Cluster::new();
-    let client = cluster.connect(1);
-    kill_owner(&mut cluster);
-    let epoch = cluster.epoch + 1;
-    cluster.step(1, Input::Leader(FIRST_GROUP, Some(id(1)), epoch));
-    cluster.step(1, Input::RestoreLocks(epoch, TxnId(1), set_txn("a", "voted")));
-    cluster.elect(1);
-    cluster.check(client, "GET b;SET a later GET", "$-1");
-    cluster.step(1, Input::Conclude(TxnId(1), Some(true)));
-    cluster.expect(client, "$5 voted");
-}
-
-#[test]
-fn a_command_that_waits_too_long_for_a_held_durable_key_is_told_to_try_again() {
-    let mut cluster = Cluster::new();
+fn a_command_that_waits_too_long_for_a_locked_key_is_told_to_try_again() {
+    let mut cluster = Cluster::new().holding_log();
     let conn = cluster.connect(0);
-    cluster.check(conn, "SELECT 8", "+OK");
     cluster.check(conn, "INCR held", "");
     let Some((0, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("nothing was logged") };
     cluster.step(0, Input::Durable(call, DurableResult::Replies(Replies { end: End::TryAgain, ..Replies::default() })));
@@ -233,7 +190,7 @@ fn a_command_that_waits_too_long_for_a_held_durable_key_is_told_to_try_again() {
 
 #[test]
 fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_commands() {
-    for (is_isolated, outcome) in [(false, LOADING), (true, "CLOSED")] {
+    for is_isolated in [false, true] {
         let mut cluster = Cluster::new();
         let [subscriber, popper, reader, elsewhere] = [1, 1, 1, 2].map(|member| cluster.connect(member));
         for conn in [subscriber, elsewhere] {
@@ -246,23 +203,10 @@ fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_command
         cluster.step(1, Input::Following(false));
         cluster.advance(200);
         cluster.expect(subscriber, "CLOSED");
-        cluster.expect(popper, outcome);
+        cluster.expect(popper, LOADING);
         cluster.expect(reader, LOADING);
         cluster.expect(elsewhere, "");
     }
-}
-
-#[test]
-fn flushall_is_not_rejected_after_its_durable_half_has_run() {
-    let mut cluster = Cluster::new();
-    let conn = cluster.connect(1);
-    cluster.send(conn, "FLUSHALL");
-    kill_owner(&mut cluster);
-    let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("nothing was proposed") };
-    cluster.step(1, Input::Durable(call, DurableResult::Replies(Default::default())));
-    cluster.advance(5000);
-    cluster.elect(2);
-    cluster.expect(conn, "+OK");
 }
 
 #[test]

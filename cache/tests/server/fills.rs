@@ -1,7 +1,6 @@
-//! Fill tokens of a memory database, through several members. `hot_keys.rs` has those of a durable one.
+//! Fill tokens, through several members. `hot_keys.rs` counts their log entries.
 
-use crate::cluster::{Cluster, Conn};
-use crate::near::{settings, start};
+use crate::cluster::{Cluster, Conn, start};
 
 const MISS: &str = "FILL.GET k 1000 5000";
 
@@ -13,7 +12,7 @@ fn token(cluster: &mut Cluster, conn: Conn) -> String {
 
 #[test]
 fn a_thousand_misses_on_three_members_cause_one_load() {
-    let (mut cluster, [_, loader, _]) = start(&settings());
+    let (mut cluster, [_, loader, _]) = start();
     cluster.send(loader, MISS);
     let token = token(&mut cluster, loader);
     let herd: Vec<_> = (0..1000).map(|index| cluster.connect(index % 3)).collect();
@@ -24,15 +23,13 @@ fn a_thousand_misses_on_three_members_cause_one_load() {
 
 #[test]
 fn a_slow_loader_cannot_store_its_value_and_the_next_waiter_takes_over() {
-    for end in ["DEL k", "GETDEL k", "FLUSHDB", "MULTI;SET k 1;DEL k;EXEC", "FILL.CANCEL k TOKEN", "expiry", "election"]
-    {
-        let (mut cluster, [writer, slow, waiter]) = start(&settings());
+    for end in ["DEL k", "GETDEL k", "FLUSHDB", "MULTI;SET k 1;DEL k;EXEC", "FILL.CANCEL k TOKEN", "expiry"] {
+        let (mut cluster, [writer, slow, waiter]) = start();
         cluster.send(slow, MISS);
         let old = token(&mut cluster, slow);
         cluster.check(waiter, MISS, "");
         match end {
             "expiry" => cluster.advance(1100),
-            "election" => cluster.elect(0),
             _ => cluster.send(writer, &end.replace("TOKEN", &old)),
         }
         cluster.advance(50);
@@ -43,7 +40,7 @@ fn a_slow_loader_cannot_store_its_value_and_the_next_waiter_takes_over() {
 
 #[test]
 fn a_waiter_gives_up_at_its_timeout() {
-    let (mut cluster, [loader, waiter, _]) = start(&settings());
+    let (mut cluster, [loader, waiter, _]) = start();
     cluster.send(loader, MISS);
     cluster.check(waiter, "FILL.GET k 1000 0;FILL.GET k 1000 200", "*-1");
     cluster.advance(200);

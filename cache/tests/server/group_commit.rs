@@ -1,4 +1,4 @@
-//! Durable pipelines of several connections in one request.
+//! Pipelines of several connections in one request.
 
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
@@ -15,7 +15,8 @@ struct Busy {
 
 impl Busy {
     fn new(first: &str) -> Self {
-        let mut busy = Self { cluster: Cluster::new(), state: Durable::default(), ahead: Default::default() };
+        let mut busy =
+            Self { cluster: Cluster::new().holding_log(), state: Durable::default(), ahead: Default::default() };
         busy.send(first);
         [busy.ahead] = busy.requests();
         busy
@@ -201,25 +202,14 @@ fn a_shared_read_copies_no_large_string_and_a_later_write_does_not_change_its_re
 }
 
 #[test]
-fn the_owner_copies_no_large_string_but_counts_it_and_stops_at_a_full_output() {
+fn a_large_string_is_not_copied_but_counts_for_its_connection() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(0);
     cluster.check(conn, "SETRANGE a 19999 a", ":20000");
-    cluster.send(conn, "GET a;SETRANGE a 19999 b;GET a;GET a;GET a;GET a");
+    cluster.send(conn, "GET a;GET a;GET a;GET a");
+    cluster.deliver();
     assert!(cluster.usage(0).clients >= 80_000);
-    let [a, b] = ['a', 'b'].map(large_reply);
-    assert!(spliced_output(&mut cluster, conn) == (format!("{a} :20000 {b} {b} {b}"), 80_000));
-}
-
-#[test]
-fn a_large_string_waits_like_any_reply_if_the_lease_ends_meanwhile() {
-    let mut cluster = Cluster::new();
-    let conn = cluster.connect(0);
-    cluster.check(conn, "SETRANGE a 19999 a", ":20000");
-    cluster.nodes[0].clock.revoke_after_read.set(true);
-    cluster.check(conn, "GET a", "");
-    cluster.grant_lease(0, triune_transport::Nanos::MAX);
-    assert!(cluster.output(conn) == large_reply('a'));
+    assert!(spliced_output(&mut cluster, conn) == (['a'; 4].map(large_reply).join(" "), 80_000));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Many clients on one durable key: blocked commands and `WATCH`. The tests count log entries.
+//! Many clients on one key: blocked commands and `WATCH`. The tests count log entries.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ struct Simulation {
 
 impl Simulation {
     fn new() -> Self {
-        Self { cluster: Cluster::new(), replicas: Default::default(), entries: 0, version_reads: 0 }
+        Self { cluster: Cluster::new().holding_log(), replicas: Default::default(), entries: 0, version_reads: 0 }
     }
 
     fn connect(&mut self, member: usize) -> Conn {

@@ -13,13 +13,10 @@ mod fills;
 mod group_commit;
 mod hot_keys;
 mod import;
-mod marks;
+mod log;
 mod memory;
-mod near;
-mod read_through;
 #[cfg(feature = "lua")]
 mod scripts;
-mod seeds;
 mod slots;
 mod streams;
 mod tracking;

@@ -1,4 +1,4 @@
-//! The memory limit with its buffers (I9): scripted cases, and seeded runs with greedy clients, elections and lost frames.
+//! The memory limit of the buffers (I9): scripted cases, and seeded runs with greedy clients, elections and lost frames.
 //!
 //! `SEED` is the first seed, and `SEEDS` their number.
 
@@ -9,15 +9,10 @@ use triune_cache::{Splices, encode_request};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, Conn, Node, id};
+use crate::cluster::{Cluster, Conn, id};
 
-fn start(maxmemory: u64, policy: &str) -> Cluster {
-    let mut cluster = Cluster::new();
-    let policy = policy.parse().unwrap();
-    let settings = Settings { maxmemory, policy, ..Settings::default() };
-    cluster.nodes = (0..3).map(|index| Node::start_with(index, cluster.now, settings.clone())).collect();
-    cluster.elect(0);
-    cluster
+fn start(maxmemory: u64) -> Cluster {
+    Cluster::with(&Settings { maxmemory, ..Settings::default() })
 }
 
 impl Cluster {
@@ -49,12 +44,11 @@ impl Cluster {
 }
 
 #[test]
-fn buffers_displace_a_quarter_of_the_values_and_then_the_largest_is_closed() {
-    let mut cluster = start(64 * MIB, "allkeys-lru");
+fn the_connection_with_the_largest_buffers_is_closed_first() {
+    let mut cluster = start(16 * MIB);
     let small = cluster.connect(0);
-    cluster.fill(small, 70);
     let stalled = [5, 7, 3].map(|size| cluster.stall(0, size * MIB));
-    assert!((48 * MIB..49 * MIB).contains(&cluster.usage(0).values));
+    assert_eq!(stalled.map(|conn| cluster.is_aborted(conn)), [false; 3]);
     let last = cluster.stall(0, 2 * MIB);
     assert_eq!(stalled.map(|conn| cluster.is_aborted(conn)), [false, true, false]);
     assert!(!cluster.is_aborted(last));
@@ -62,24 +56,19 @@ fn buffers_displace_a_quarter_of_the_values_and_then_the_largest_is_closed() {
 }
 
 #[test]
-fn without_eviction_buffers_give_way_to_values() {
-    let mut cluster = start(32 * MIB, "noeviction");
+fn buffers_and_keys_each_have_the_whole_limit() {
+    let mut cluster = start(32 * MIB);
     let small = cluster.connect(0);
     let stalled = cluster.stall(0, 20 * MIB);
+    cluster.fill(small, 34);
     assert!(!cluster.is_aborted(stalled));
-    cluster.fill(small, 32);
-    assert!(cluster.is_aborted(stalled));
     cluster.check(small, "SET a 1;DEL 0", "-OOM command not allowed when used memory > 'maxmemory'. :1");
-    cluster.check(
-        small,
-        "SETBIT a 4000000000 1;SET a 1",
-        "-OOM command not allowed when used memory > 'maxmemory'. +OK",
-    );
+    cluster.check(small, "SET a 1", "+OK");
 }
 
 #[test]
 fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() {
-    let mut cluster = start(16 * MIB, "noeviction");
+    let mut cluster = start(16 * MIB);
     let writer = cluster.connect(0);
     let readers = [(); 40].map(|()| cluster.connect(0));
     cluster.fill(writer, 1);
@@ -87,6 +76,7 @@ fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() 
     let mut unsent = Vec::new();
     for conn in readers {
         cluster.send(conn, "GET 0");
+        cluster.deliver();
         let mut splices = Splices::default();
         cluster.nodes[0].server.take_spliced_output(conn.1, &mut Vec::new(), &mut splices);
         unsent.push((conn, splices));
@@ -100,7 +90,7 @@ fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() 
 
 #[test]
 fn a_message_that_does_not_fit_for_all_closes_subscribers_and_not_its_publisher() {
-    let mut cluster = start(16 * MIB, "noeviction");
+    let mut cluster = start(16 * MIB);
     let publisher = cluster.connect(0);
     let subscribers = [(); 40].map(|()| cluster.connect(0));
     subscribers.iter().for_each(|conn| cluster.check(*conn, "SUBSCRIBE n", "*3 $9 subscribe $1 n :1"));
@@ -111,72 +101,53 @@ fn a_message_that_does_not_fit_for_all_closes_subscribers_and_not_its_publisher(
 
 #[test]
 fn a_transaction_whose_replies_exceed_the_limit_runs_and_loses_its_connection() {
-    let mut cluster = start(8 * MIB, "noeviction");
+    let mut cluster = start(8 * MIB);
     let conn = cluster.connect(1);
     let other = cluster.connect(1);
     cluster.fill(conn, 1);
     cluster.send(conn, &format!("MULTI;{}INCR done;EXEC", "GET 0;".repeat(20)));
-    while let Some((from, to, frame)) = cluster.frames.pop_front() {
-        cluster.step(to, Input::Frame(id(from), frame));
-        assert!(cluster.usage(0).links < MIB);
-    }
-    assert!(cluster.output(conn).ends_with("+QUEUED CLOSED"));
+    cluster.deliver();
+    assert!(cluster.output(conn).ends_with("CLOSED"));
     cluster.check(other, "GET done", "$1 1");
 }
 
 #[test]
-fn large_requests_and_replies_wait_for_link_capacity_and_all_arrive() {
-    let mut cluster = start(0, "noeviction");
+fn large_requests_wait_for_link_capacity_and_all_arrive() {
+    let mut cluster = start(0);
     let conns = [(); 20].map(|()| cluster.connect(1));
-    let value = vec![b'x'; MIB as usize];
-    for (args, reply_bytes) in [(&[b"SET", &b"k"[..], &value][..], 3), (&[b"GET", b"k"], MIB as usize + 9)] {
-        conns.iter().for_each(|conn| cluster.request(*conn, args));
-        while let Some((from, to, frame)) = cluster.frames.pop_front() {
-            cluster.step(to, Input::Frame(id(from), frame));
-            assert!(cluster.usage(to).links < 7 * MIB);
-        }
-        assert_eq!(conns.map(|conn| cluster.output(conn).len()), [reply_bytes; 20]);
+    let message = vec![b'x'; MIB as usize];
+    conns.iter().for_each(|conn| cluster.request(*conn, &[b"PUBLISH", b"ch", &message]));
+    while let Some((from, to, frame)) = cluster.frames.pop_front() {
+        cluster.step(to, Input::Frame(id(from), frame));
+        assert!(cluster.usage(to).links < 7 * MIB);
     }
+    assert_eq!(conns.map(|conn| cluster.output(conn)), [":0"; 20]);
 }
 
 #[test]
 fn a_client_that_waits_for_the_link_is_paused_and_may_end_its_input() {
-    let mut cluster = start(0, "noeviction");
+    let mut cluster = start(0);
     let [first, loader, half_closed] = [(); 3].map(|()| cluster.connect(1));
     let value = vec![b'x'; MIB as usize];
-    cluster.request(first, &[b"SET", b"first", &value.repeat(5)]);
-    (0..3).for_each(|_| cluster.request(loader, &[b"APPEND", b"loaded", &value]));
+    cluster.request(first, &[b"PUBLISH", b"first", &value.repeat(5)]);
+    (0..3).for_each(|_| cluster.request(loader, &[b"PUBLISH", b"loaded", &value]));
     assert_eq!(cluster.output(loader), "PAUSED");
-    cluster.request(half_closed, &[b"SET", b"last", &value]);
+    cluster.request(half_closed, &[b"PUBLISH", b"last", &value]);
     cluster.step(1, Input::EndOfInput(half_closed.1));
-    cluster.expect(loader, ":1048576 :2097152 :3145728");
-    assert_eq!(cluster.output(half_closed), "+OK CLOSED");
+    cluster.expect(loader, ":0 :0 :0");
+    assert_eq!(cluster.output(half_closed), ":0 CLOSED");
 }
 
 #[test]
 fn the_wait_for_the_link_ends_at_the_hold_limit() {
-    let mut cluster = start(0, "noeviction");
+    let mut cluster = start(0);
     let [first, conn] = [(); 2].map(|()| cluster.connect(1));
     cluster.nodes[0].isolated = true;
-    cluster.request(first, &[b"SET", b"first", &vec![0; 5 * MIB as usize]]);
-    cluster.request(conn, &[b"SET", b"last", &vec![0; MIB as usize]]);
+    cluster.request(first, &[b"PUBLISH", b"first", &vec![0; 5 * MIB as usize]]);
+    cluster.request(conn, &[b"PUBLISH", b"last", &vec![0; MIB as usize]]);
     cluster.step(1, Input::EndOfInput(conn.1));
     cluster.advance(2600);
     cluster.expect(conn, "-LOADING Redis is loading the dataset in memory CLOSED");
-}
-
-#[test]
-fn blocked_readers_are_woken_no_faster_than_the_link_takes_their_replies() {
-    let mut cluster = start(0, "noeviction");
-    let writer = cluster.connect(0);
-    let readers = [(); 20].map(|()| cluster.connect(1));
-    readers.iter().for_each(|conn| cluster.check(*conn, "XREAD BLOCK 0 STREAMS s $", ""));
-    cluster.request(writer, &[b"XADD", b"s", b"1-1", b"f", &vec![b'x'; MIB as usize]]);
-    while let Some((from, to, frame)) = cluster.frames.pop_front() {
-        assert!(cluster.usage(0).links < 7 * MIB);
-        cluster.step(to, Input::Frame(id(from), frame));
-    }
-    assert!(readers.iter().all(|conn| cluster.output(*conn).len() > MIB as usize));
 }
 
 #[test]
@@ -192,7 +163,6 @@ fn greedy_clients_never_take_a_member_past_its_limit_under_seeds() {
 struct Simulation {
     cluster: Cluster,
     rng: Rng,
-    evicts: bool,
     greedy: Vec<Greedy>,
     /// One on each member, with the step of its unanswered request.
     small: Vec<(Conn, Option<u64>)>,
@@ -220,12 +190,14 @@ enum Habit {
 
 impl Simulation {
     fn new(seed: u64, maxmemory: u64) -> Self {
-        let policy = ["allkeys-lru", "noeviction", "volatile-lru"][seed as usize % 3];
-        let mut cluster = start(maxmemory, policy);
+        let mut cluster = start(maxmemory);
         let small = (0..3).map(|member| (cluster.connect(member), None)).collect();
-        let evicts = policy == "allkeys-lru";
         let block = vec![b'x'; MIB as usize];
-        Self { cluster, rng: Rng::new(seed), evicts, greedy: Vec::new(), small, closed: BTreeSet::new(), block }
+        let conn = cluster.connect(0);
+        cluster.request(conn, &[b"SET", b"big", &block]);
+        cluster.expect(conn, "+OK");
+        cluster.step(0, Input::Closed(conn.1));
+        Self { cluster, rng: Rng::new(seed), greedy: Vec::new(), small, closed: BTreeSet::new(), block }
     }
 
     fn run(mut self) -> Result<BTreeSet<Habit>, String> {
@@ -252,16 +224,16 @@ impl Simulation {
         }
     }
 
-    /// A client that disconnects immediately leaves its request in the link.
+    /// A client that disconnects immediately leaves its request in the link or in the log.
     fn write(&mut self) {
         let conn = self.cluster.connect(self.rng.index(3).unwrap());
-        let key = self.rng.below(150).to_string();
+        let key = self.rng.below(8).to_string();
         let value = &self.block[self.rng.below(MIB) as usize..];
-        match self.rng.below(8) {
-            0 => self.cluster.request(conn, &[b"PUBLISH", b"news", value]),
-            1 => self.cluster.request(conn, &[b"SET", b"big", &self.block]),
-            2 => self.cluster.request(conn, &[b"SETEX", key.as_bytes(), b"100", value]),
-            _ => self.cluster.request(conn, &[b"SET", key.as_bytes(), value]),
+        if self.rng.below(4) == 0 {
+            self.cluster.request(conn, &[b"PUBLISH", b"news", value]);
+        } else {
+            self.cluster.request(conn, &[b"SET", key.as_bytes(), value]);
+            self.cluster.serve_next(conn.0);
         }
         self.cluster.step(conn.0, Input::Closed(conn.1));
     }
@@ -295,7 +267,11 @@ impl Simulation {
     fn carry_frames(&mut self) -> Result<(), String> {
         self.cluster.now = self.cluster.now.after(Nanos::from_millis(20));
         (0..3).for_each(|member| self.cluster.wake_if_due(member));
-        (0..3).try_for_each(|member| self.check(member))?;
+        for member in 0..3 {
+            while self.cluster.serve_next(member) {}
+            self.cluster.apply(member);
+            self.check(member)?;
+        }
         while let Some((from, to, frame)) = self.cluster.frames.pop_front() {
             if self.rng.below(200) > 0 {
                 self.cluster.step(to, Input::Frame(id(from), frame));
@@ -313,9 +289,8 @@ impl Simulation {
         let usage = self.cluster.usage(member);
         let sent: u64 =
             self.greedy.iter().filter(|client| client.conn.0 == member).map(|client| client.sent_bytes).sum();
-        // Connections may always hold 8 MiB, which here is 6 MiB more than the reserve. One write can cross the limit.
-        let limit = if self.evicts { MAXMEMORY } else { MAXMEMORY + 7 * MIB };
-        let holds = usage.values + usage.clients <= limit && (usage.total() <= limit || usage.clients <= 8 * MIB);
+        // Connections may always hold 8 MiB.
+        let holds = usage.total() <= MAXMEMORY || usage.clients <= 8 * MIB;
         if holds && sent <= usage.clients { Ok(()) } else { Err(format!("I9: {usage:?} with {sent} bytes sent")) }
     }
 
@@ -328,7 +303,6 @@ impl Simulation {
                 }
                 ("", Some(at)) if step - at < 120 => {}
                 ("+OK", _) => *asked_at = None,
-                (reply, _) if reply.starts_with("-OOM") && !self.evicts => *asked_at = None,
                 (reply, _) => return Err(format!("a small client of member {} got {reply:?}", conn.0)),
             }
         }
@@ -339,5 +313,5 @@ impl Simulation {
 const HABITS: [Habit; 6] =
     [Habit::HalfRequest, Habit::Queue, Habit::Watch, Habit::Subscribe, Habit::Read, Habit::Listen];
 pub(crate) const MIB: u64 = 1 << 20;
-const MAXMEMORY: u64 = 32 * MIB;
+const MAXMEMORY: u64 = 16 * MIB;
 const STEPS: u64 = 250;

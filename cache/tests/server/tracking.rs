@@ -2,8 +2,7 @@
 
 use triune_cache::testing::server::Input;
 
-use crate::cluster::{Cluster, Conn, FIRST_GROUP};
-use crate::near::{settings, start};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP, start};
 
 const K: &str = ">2 $10 invalidate *1 $1 k";
 const ALL: &str = ">2 $10 invalidate _";
@@ -18,7 +17,7 @@ pub(crate) fn tracker(cluster: &mut Cluster, member: usize, options: &str) -> Co
 
 #[test]
 fn a_write_on_any_member_invalidates_once_on_every_member() {
-    let (mut cluster, writers) = start(&settings());
+    let (mut cluster, writers) = start();
     let readers = [0, 1, 2].map(|member| tracker(&mut cluster, member, ""));
     for writer in writers {
         readers.iter().for_each(|reader| cluster.check(*reader, "GET k", "_"));
@@ -29,7 +28,7 @@ fn a_write_on_any_member_invalidates_once_on_every_member() {
 
 #[test]
 fn an_invalidation_never_overtakes_the_reply_that_it_concerns() {
-    let (mut cluster, [writer, ..]) = start(&settings());
+    let (mut cluster, [writer, ..]) = start();
     let reader = tracker(&mut cluster, 1, "");
     cluster.check(reader, "GET k;SET k 1", &format!("_ +OK {K}"));
     cluster.check(reader, "CLIENT TRACKING ON NOLOOP;SET k 2;GET k", "+OK +OK $1 2");
@@ -39,14 +38,14 @@ fn an_invalidation_never_overtakes_the_reply_that_it_concerns() {
 
 #[test]
 fn a_read_that_could_not_be_tracked_is_invalidated_immediately() {
-    let (mut cluster, _) = start(&settings());
+    let (mut cluster, _) = start();
     let reader = tracker(&mut cluster, 1, "OPTIN");
     cluster.check(reader, "MULTI;CLIENT CACHING YES;GET k;EXEC", &format!("+OK +QUEUED +QUEUED *2 +OK _ {ALL}"));
 }
 
 #[test]
 fn a_blocked_read_does_not_hold_back_invalidations() {
-    let (mut cluster, [writer, ..]) = start(&settings());
+    let (mut cluster, [writer, ..]) = start();
     let reader = tracker(&mut cluster, 1, "");
     cluster.check(reader, "GET k;XREAD BLOCK 0 STREAMS s $", "_");
     cluster.check(writer, "SET k 1", "+OK");
@@ -56,8 +55,8 @@ fn a_blocked_read_does_not_hold_back_invalidations() {
 
 #[test]
 fn a_client_drops_everything_when_changes_may_be_lost() {
-    for gap in ["election", "not following", "silence", "snapshot", "too many keys"] {
-        let (mut cluster, [writer, ..]) = start(&settings());
+    for gap in ["not following", "snapshot", "too many keys"] {
+        let (mut cluster, [writer, ..]) = start();
         let reader = tracker(&mut cluster, 1, "");
         cluster.check(reader, "GET k", "_");
         // Too many ready keys are not a gap.
@@ -65,9 +64,7 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         cluster.advance(5000);
         cluster.expect(reader, "");
         match gap {
-            "election" => cluster.elect(2),
             "not following" => cluster.step(1, Input::Following(false)),
-            "silence" => cluster.nodes[1].isolated = true,
             "snapshot" => cluster.step(1, Input::DurableInstalled),
             _ => set_long_key(&mut cluster, writer, 1 << 20),
         }
@@ -77,8 +74,30 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
 }
 
 #[test]
+fn an_election_loses_no_invalidation() {
+    let (mut cluster, [.., writer]) = start();
+    let reader = tracker(&mut cluster, 1, "");
+    cluster.check(reader, "GET k", "_");
+    cluster.elect(2);
+    cluster.check(writer, "SET k 1", "+OK");
+    cluster.expect(reader, K);
+}
+
+#[test]
+fn a_suspect_value_is_invalidated_when_it_expires() {
+    let (mut cluster, [writer, ..]) = start();
+    cluster.check(writer, "INVALIDATE k;SET k stale", ":0 +OK");
+    let reader = tracker(&mut cluster, 2, "");
+    cluster.check(reader, "GET k", "$5 stale");
+    cluster.advance(970);
+    cluster.expect(reader, "");
+    cluster.advance(40);
+    cluster.expect(reader, K);
+}
+
+#[test]
 fn prefixes_and_deferred_invalidations_are_bounded() {
-    let (mut cluster, [writer, ..]) = start(&settings());
+    let (mut cluster, [writer, ..]) = start();
     let many: String = (1000..2000).map(|prefix| format!(" PREFIX {prefix}")).collect();
     cluster.check(
         writer,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::Notification;
 
 /// The keys that have changed since the last report.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ChangedKeys {
     /// The names, each with whether a client wrote the key. Otherwise it has expired or was evicted.
     pub(crate) keys: Vec<(Bytes, bool)>,

@@ -17,7 +17,7 @@ use crate::model::databases::DATABASES;
 pub struct EventClasses(u16);
 
 /// One keyspace notification: an event on a key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Notification {
     pub(crate) event: Event,
     pub(crate) db: u8,

@@ -6,20 +6,17 @@ use triune_cache::Mode;
 use triune_cache::acl::{Grant, Rules};
 use triune_cache::testing::acl::User;
 use triune_cache::testing::server::{ChangeKind, CommandSink, DurableResult, Effect, Input, ServedBatch};
-use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
 use super::{Simulation, assert_has};
 use crate::access::user;
-use crate::failover::set_txn;
-use crate::read_through::{is_synced, load, put};
 
 const INCR: &str = "EVAL \"return redis.call('incr', 'k')\" 0";
 const LIBRARY: &str =
     "#!lua name=lib\nredis.register_function('f', function(keys) return redis.call('incr', keys[1]) end)";
 const WRITES_AND_LOOPS: &str = "redis.call('set', 'k', 'partial') redis.log(0, '') while true do end";
-/// Each member with a database: both classes, at the owner and through another member.
-const PLACES: [(usize, u8); 4] = [(0, 0), (1, 0), (0, 9), (1, 9)];
+/// The leader and another member, each with a database.
+const PLACES: [(usize, u8); 2] = [(0, 0), (1, 9)];
 
 #[test]
 fn a_commit_with_an_unknown_outcome_disconnects_the_subscribers_of_its_messages() {
@@ -65,7 +62,7 @@ fn a_script_that_loses_against_another_write_publishes_and_writes_once() {
 }
 
 #[test]
-fn jobs_that_arrive_during_a_durable_round_share_its_commit() {
+fn jobs_that_arrive_during_a_round_share_its_commit() {
     let mut sim = Simulation::new();
     let conns = [0, 1, 2].map(|member| sim.connect(member, 9));
     sim.check(conns[0], "SET k 0", "+OK");
@@ -129,7 +126,7 @@ fn a_script_that_always_loses_ends_with_an_error_and_no_effect() {
 }
 
 #[test]
-fn a_durable_script_runs_once_whether_the_old_owner_commits_early_or_late() {
+fn a_script_runs_once_whether_the_old_owner_commits_early_or_late() {
     for is_late in [false, true] {
         let mut sim = Simulation::new();
         let conn = sim.connect(2, 9);
@@ -160,7 +157,7 @@ fn scripts_and_functions_outlast_their_owner_and_flushall() {
 }
 
 #[test]
-fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
+fn a_busy_script_is_killed_from_any_member_and_leaves_no_trace() {
     let mut sim = Simulation::new();
     let at_owner = sim.connect(0, 0);
     let conn = sim.connect(1, 9);
@@ -183,38 +180,6 @@ fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
 }
 
 #[test]
-fn an_unkillable_script_ends_with_its_owner_and_does_not_start_again() {
-    let mut sim = Simulation::new();
-    let conn = sim.connect(1, 0);
-    let other = sim.connect(2, 0);
-    sim.send(conn, &["EVAL", WRITES_AND_LOOPS, "0"]);
-    sim.while_running(|cluster| {
-        cluster.advance(5100);
-        cluster.send(other, "SCRIPT KILL");
-        cluster.deliver();
-        assert_has(cluster.output(other), "-UNKILLABLE");
-        cluster.elect(1);
-    });
-    assert_eq!(sim.output(conn), "CLOSED");
-    sim.cluster.advance(1100);
-    sim.check(other, "GET k", "$-1");
-}
-
-#[test]
-fn a_script_and_a_transaction_across_stores_wait_for_each_other() {
-    let mut sim = Simulation::new();
-    let conn = sim.connect(1, 0);
-    let reader = sim.connect(0, 0);
-    sim.cluster.step(0, Input::Prepare(TxnId(1), set_txn("k", "5")));
-    sim.check(conn, INCR, "");
-    sim.cluster.step(0, Input::Conclude(TxnId(1), Some(true)));
-    sim.cluster.check(reader, "GET k", "");
-    sim.cluster.step(0, Input::Prepare(TxnId(2), set_txn("k", "9")));
-    assert!(matches!(sim.cluster.effects[..], [(0, Effect::Scripts(_))]));
-    assert_eq!([conn, reader].map(|conn| sim.output(conn)), [":6", "$1 6"]);
-}
-
-#[test]
 fn a_script_has_the_permissions_of_its_caller() {
     let mut granted = Rules::default();
     granted.grant(Grant { pattern: b"own:*", channels: false, read: true, write: true });
@@ -224,7 +189,7 @@ fn a_script_has_the_permissions_of_its_caller() {
         user("rules", "~own:* +@all -keys -function"),
         User { rules: Arc::new(granted), ..user("role", "") },
     ];
-    for ((member, db), name) in PLACES.into_iter().zip(["rules", "role", "role", "rules"]) {
+    for ((member, db), name) in PLACES.into_iter().flat_map(|place| [(place, "rules"), (place, "role")]) {
         let mut sim = Simulation::new();
         sim.cluster.set_users(true, &users);
         let conn = sim.cluster.log_in(member, name);
@@ -236,7 +201,6 @@ fn a_script_has_the_permissions_of_its_caller() {
         assert_has(sim.eval(conn, "redis.call('get', 'secret')"), "can't access at least one of the keys");
         assert_has(sim.call(root, &["ACL", "LOG", "1"]), "context $3 lua $6 object $6 secret");
         assert_has(sim.call(conn, &["FUNCTION", "LOAD", LIBRARY]), "-NOPERM");
-        assert_has(sim.eval(conn, &format!("redis.call('select', {})", 9 - db)), "cannot use both");
     }
 }
 
@@ -324,37 +288,14 @@ fn what_a_script_writes_publishes_and_registers_is_bounded() {
     sim.check(conn, "DBSIZE;FUNCTION LIST", ":0 *0");
 }
 
-#[test]
-fn a_put_to_a_bound_key_does_not_wait_for_a_script_and_is_not_missed() {
-    let mut sim = Simulation::new();
-    let conn = sim.connect(1, 0);
-    sim.send(conn, &["EVAL", "return redis.call('get', KEYS[1])", "1", "u:1"]);
-    load(&mut sim.cluster, 1, Some("old"));
-    put(&mut sim.cluster, 2, "new");
-    sim.cluster.step(2, Input::Sync(2));
-    assert!(is_synced(&mut sim.cluster, 2));
-    assert_eq!(sim.output(conn), "$3 old");
-    sim.cluster.check(conn, "GET u:1", "");
-    load(&mut sim.cluster, 2, Some("new"));
-    sim.cluster.expect(conn, "$3 new");
-}
-
 /// Some lock libraries begin each script with `redis.pcall('SELECT', db)`.
 #[test]
-fn a_script_cannot_go_on_after_selecting_the_other_class() {
+fn a_script_selects_any_database_for_itself() {
     let mut sim = Simulation::new();
-    for (db, other) in [(0, 9), (9, 0)] {
-        let conn = sim.connect(1, db);
-        for select in ["redis.pcall('select', DB)", "pcall(redis.call, 'select', DB)"] {
-            let select = select.replace("DB", &other.to_string());
-            for before in ["", "redis.call('set', 'earlier', 1)"] {
-                let reply = sim.eval(conn, &format!("{before} {select} return redis.call('set', 'lock', 1, 'NX')"));
-                assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("--cache-memory-databases"), "{reply}");
-            }
-        }
-        sim.check(conn, "EXISTS lock;EXISTS earlier", if db == 0 { ":0 :1" } else { ":0 :0" });
-        assert_eq!(sim.eval(conn, "redis.pcall('select', 99) return 1"), ":1");
-    }
+    let conn = sim.connect(1, 0);
+    assert_eq!(sim.eval(conn, "redis.pcall('select', 9) return redis.call('set', 'lock', 1, 'NX')"), "+OK");
+    sim.check(conn, "EXISTS lock;SELECT 9;EXISTS lock", ":0 +OK :1");
+    assert_eq!(sim.eval(conn, "redis.pcall('select', 99) return 1"), ":1");
 }
 
 #[test]

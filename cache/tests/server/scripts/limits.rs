@@ -12,46 +12,18 @@ const MISS: &str = "return redis.call('fill.get', 'k', 60000, 0)";
 const TOKEN: &str = "*2 $-1 $16 ";
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
-fn keys_expire_as_fast_as_an_unbroken_series_of_rounds_creates_them() {
-    let mut sim = Simulation::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
-    let conns = [0, 0].map(|member| sim.connect(member, 0));
-    // More keys than one active expiry cycle removes.
-    let script = "for i = 1, 4000 do redis.call('set', ARGV[1] .. i, '', 'px', 1) end return 1";
-    sim.send(conns[0], &["EVAL", script, "0", "first"]);
-    for round in 0..8 {
-        sim.send(conns[1 - round % 2], &["EVAL", script, "0", &format!("{round}:")]);
-        sim.end_round_after(10);
-        assert_eq!(sim.cluster.output(conns[round % 2]), ":1", "round {round}");
-    }
-}
-
-#[test]
-fn a_fill_token_expires_during_an_unbroken_series_of_rounds() {
-    let mut sim = Simulation::new();
-    let [filler, waiter, first, second] = [0; 4].map(|member| sim.connect(member, 0));
-    assert_has(sim.call(filler, &["FILL.GET", "k", "50", "5000"]), TOKEN);
-    sim.check(waiter, "FILL.GET k 50 5000", "");
-    [first, second].into_iter().for_each(|conn| sim.send(conn, &["EVAL", "return 1", "0"]));
-    sim.end_round_after(100);
-    assert_has(sim.cluster.output(waiter), TOKEN);
-}
-
-#[test]
 fn a_read_only_script_gets_no_fill_token() {
-    for db in [0, 9] {
-        let mut sim = Simulation::new();
-        let conn = sim.connect(0, db);
-        assert_has(sim.call(conn, &["EVAL_RO", MISS, "0"]), "not allowed from read-only scripts");
-        assert_has(sim.eval(conn, MISS), TOKEN);
-    }
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
+    assert_has(sim.call(conn, &["EVAL_RO", MISS, "0"]), "not allowed from read-only scripts");
+    assert_has(sim.eval(conn, MISS), TOKEN);
 }
 
 #[test]
 fn replies_in_receipts_leave_the_memory_to_the_keys() {
     let mut sim = Simulation::with_list(1 << 20);
     (0..30).for_each(|_| assert_has(sim.pop_on_new_connection(60_000), "$60000"));
-    assert!(sim.durable_bytes() < 100_000);
+    assert!(sim.used_bytes() < 100_000);
     let conn = sim.connect(0, 9);
     sim.check(conn, "SET k 1", "+OK");
 }
@@ -61,12 +33,12 @@ fn above_maxmemory_a_script_deletes_once_and_its_receipt_is_small() {
     let mut sim = Simulation::with_list(1 << 20);
     let conn = sim.connect(2, 9);
     sim.check(conn, "SETRANGE large 1100000 x", ":1100001");
-    let before = sim.durable_bytes();
+    let before = sim.used_bytes();
     sim.send(conn, &["EVAL", POP, "0", "10000"]);
     sim.carry_out(0, &mut |_| ());
     sim.cluster.elect(1);
     assert_eq!(sim.output(conn), "CLOSED");
-    assert!(sim.durable_bytes() < before + 300);
+    assert!(sim.used_bytes() < before + 300);
     let conn = sim.connect(2, 9);
     sim.check(conn, "LLEN list", ":39");
 }
@@ -147,7 +119,7 @@ fn a_busy_script_is_answered_although_its_commit_times_out() {
 }
 
 #[test]
-fn a_durable_script_may_run_for_nearly_30_seconds() {
+fn a_script_may_run_for_nearly_30_seconds() {
     let mut sim = Simulation::with_list(0);
     let conn = sim.connect(0, 9);
     sim.send(conn, &["EVAL", "redis.log(redis.LOG_WARNING, 'slow') return redis.call('incr', 'n')", "0"]);
@@ -260,15 +232,7 @@ impl Simulation {
         self.call(conn, &["EVAL", POP, "0", &reply_bytes.to_string()])
     }
 
-    fn durable_bytes(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         self.log.replica.stats().used_bytes
-    }
-
-    /// The next round must be waiting, and so gets the keyspace in the same step.
-    fn end_round_after(&mut self, ms: u64) {
-        self.cluster.advance(ms);
-        self.carry_out(0, &mut |_| ());
-        assert!(matches!(self.cluster.effects[..], [(0, Effect::Scripts(_))]));
-        assert!(self.cluster.nodes[0].server.next_deadline() > self.cluster.now, "the timer would spin");
     }
 }

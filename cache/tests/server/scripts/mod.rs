@@ -1,4 +1,4 @@
-//! Scripts and functions. The test runs the rounds, and simulates the log with one replica that all members share.
+//! Scripts and functions. The test runs the rounds, and serves the log.
 
 mod commands;
 mod limits;
@@ -12,21 +12,16 @@ use std::thread;
 use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Reading, Round, ScriptHost, Server, ServerCommand, Settings,
 };
-use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, encode_request};
+use triune_cache::{Batch, encode_request};
 use triune_transport::{GroupId, Nanos};
 
 use crate::cluster::{Cluster, Conn};
+use crate::log::Log;
 
 struct Simulation {
     cluster: Cluster,
+    /// Takes the place of the cluster's log, because a round uses it while the test uses the cluster.
     log: Log,
-}
-
-#[derive(Default)]
-struct Log {
-    replica: Durable,
-    entries: Vec<(Batch, Stamp)>,
 }
 
 struct Host<'a> {
@@ -40,12 +35,12 @@ struct Host<'a> {
 
 impl Simulation {
     fn new() -> Self {
-        Self::with(crate::near::settings())
+        Self::with(Settings::default())
     }
 
     fn with(settings: Settings) -> Self {
-        let settings = Settings { busy_reply_threshold_ms: 5000, near_cache_ttl: Nanos::ZERO, ..settings };
-        Self { cluster: crate::near::start(&settings).0, log: Log::default() }
+        let settings = Settings { busy_reply_threshold_ms: 5000, ..settings };
+        Self { cluster: Cluster::with(&settings).holding_log(), log: Log::default() }
     }
 
     fn connect(&mut self, member: usize, db: u8) -> Conn {
@@ -96,6 +91,8 @@ impl Simulation {
             Effect::Durable(call, _, request) => Input::Durable(call, self.log.serve(request, now)),
             _ => return,
         };
+        self.cluster.replicate(&std::mem::take(&mut self.log.events));
+        (0..3).for_each(|member| _ = self.cluster.apply(member));
         self.cluster.step(member, input);
     }
 
@@ -121,33 +118,6 @@ impl Simulation {
 }
 
 impl Log {
-    fn serve(&mut self, request: DurableRequest, now: Nanos) -> DurableResult {
-        self.replica.reclaim();
-        let now_ms = now.as_millis().max(self.replica.clock_ms());
-        let (replies, batch) = match request {
-            DurableRequest::Write(batch) => (None, batch),
-            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-                (self.replica.read(&batch, now_ms, &mut { Budget::UNLIMITED }), batch)
-            }
-            DurableRequest::AcquireLoan(_) => return DurableResult::Loan(self.replica.lend(1)),
-            DurableRequest::Catalog { known, .. } => {
-                let (version, encoded) = self.replica.catalog(known);
-                return DurableResult::Catalog(version, encoded);
-            }
-            DurableRequest::Versions(db, keys) => {
-                return DurableResult::Versions(
-                    keys.iter().map(|key| self.replica.keyspace().version(db, key, now_ms)).collect(),
-                );
-            }
-            _ => return DurableResult::Stats(Box::new(self.replica.keyspace().stats())),
-        };
-        DurableResult::Replies(replies.unwrap_or_else(|| {
-            let stamp = Stamp { now_ms, seed: self.entries.len() as u64 + 1 };
-            self.entries.push((batch.clone(), stamp));
-            self.replica.apply(&batch, stamp, ReplyPolicy::Collect)
-        }))
-    }
-
     /// Another client's write to database 9.
     fn write(&mut self, command: &str, now: Nanos) {
         self.serve(

@@ -1,4 +1,4 @@
-//! Seeded runs of durable scripts. `SEED` is the first seed, and `SEEDS` their number.
+//! Seeded runs of scripts. `SEED` is the first seed, and `SEEDS` their number.
 
 #[path = "../../keyspace/grammar.rs"]
 #[allow(dead_code, reason = "the tests of the keyspace use more of it")]

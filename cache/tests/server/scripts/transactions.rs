@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
-use triune_cache::testing::{Commit, ReplyPolicy};
+use triune_cache::testing::{Commit, ReplyPolicy, Stamp};
 use triune_cache::txn::{Prepare, Scripts, Step, Txn, TxnError, TxnId};
 
 use super::*;
@@ -17,7 +17,7 @@ fn start() -> Simulation {
     sim
 }
 
-/// The transaction of a SQL source, on the durable database 9.
+/// The transaction of a SQL source, on database 9.
 fn unattended(rules: Option<&Rules>, commands: &[&[&'static str]]) -> Txn {
     let step = |args: &&[&'static str]| Step::any_command(9, &Vec::from_iter(args.iter().copied().map(Bytes::from)));
     let mut txn = Txn::new(vec![], commands.iter().map(|args| step(args).unwrap()).collect(), vec![]);
@@ -93,7 +93,6 @@ fn a_script_runs_between_the_other_commands_and_takes_effect_only_with_the_entry
     sim.check(reader, "MGET n undeclared", "*2 $1 1 $-1");
 
     assert_eq!(sim.apply(&txn).unwrap(), ":2 :12 -NO thanks $2 13 +OK");
-    sim.cluster.step(0, Input::Conclude(ID, Some(true)));
     sim.check(reader, "MGET n undeclared", "*2 $2 13 $1 x");
     sim.check(reader, "SELECT 0;GET page", "+OK $3 new");
 }
@@ -139,7 +138,7 @@ fn a_vote_is_rejected_if_a_key_of_the_script_has_expired_or_cannot_be_locked() {
     let now_ms = sim.cluster.now.as_millis();
     sim.log.write("PEXPIRE n 50", sim.cluster.now);
     let txn = sim.evaluate(0, unattended(None, &[&["EVAL", "redis.call('incr', 'n')", "0"]]));
-    assert!(vote(&txn).keys(triune_cache::Class::Durable).any(|(db, key)| db == 9 && key == "n"));
+    assert!(vote(&txn).keys().any(|(db, key)| db == 9 && key == "n"));
     assert_eq!(sim.log.replica.check(&vote(&txn), true, now_ms + 10), Ok(()));
     assert_eq!(sim.log.replica.check(&vote(&txn), true, now_ms + 100), Err(TxnError::Stale));
 
@@ -157,7 +156,6 @@ fn an_unattended_script_that_fails_takes_its_transaction_along() {
         (["EVALSHA", "0000000000000000000000000000000000000000"], "NOSCRIPT"),
         (["FCALL", "missing"], "Function not found"),
         (["EVAL", "redis.call('set', 'secret', 1)"], "can't access at least one of the keys"),
-        (["EVAL", "redis.call('select', 0)"], "cannot use both"),
         (["EVAL", "redis.call('set', 'n', string.rep('x', 5e6))"], "may have 4 MiB"),
     ] {
         let mut sim = start();

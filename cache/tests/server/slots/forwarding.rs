@@ -1,4 +1,4 @@
-//! The durable class of a data group, at the members that do not lead it. Member 2 leads the group of the key `a`.
+//! The keys of a data group, at the members that do not lead it. Member 2 leads the group of the key `a`.
 
 use triune_cache::Mode;
 use triune_cache::testing::server::{Input, Settings};
@@ -56,7 +56,7 @@ fn a_crash_of_the_leader_closes_the_connection_of_a_write_and_repeats_a_read() {
     sim.send(writer, "INCR a");
     sim.send(reader, "GET {a}:other");
     sim.until(|sim| sim.groups[GROUP].has_proposals());
-    sim.restart(2, &[]);
+    sim.restart(2);
     assert_eq!([writer, reader].map(|conn| sim.reply(conn)), ["CLOSED", "$1 1"]);
 }
 
@@ -101,15 +101,15 @@ fn a_group_without_a_leader_fails_only_its_own_keys() {
 fn a_script_that_reaches_a_frozen_owner_can_follow_its_slot_to_another_group() {
     let sim = &mut start(1);
     let conn = connect(sim, 1);
-    let txn = triune_cache::txn::TxnId::new(GroupId(GROUP as u32), 1);
-    // The locked key keeps the owner frozen.
-    sim.input(2, Input::Prepare(txn, crate::failover::set_txn("{a}locked", "x")));
     sim.renew_term(GROUP);
     sim.send(conn, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 a");
+    // The owner stays frozen while member 0 does not acknowledge its last messages.
+    sim.broken_link = Some((0, 2));
     for _ in 0..10 {
         sim.step();
     }
-    sim.input(2, Input::Conclude(txn, None));
+    assert_eq!(sim.groups[GROUP].leader, Some(2));
+    sim.broken_link = None;
     sim.until(|sim| sim.groups[GROUP].leader.is_none());
 
     // The client's member misses the owner's last messages, and the next term until the slot has moved.

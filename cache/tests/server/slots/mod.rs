@@ -1,6 +1,5 @@
 //! Slots in several groups. At the start, the keys `b`, `c` and `a` are in the groups 0, 1 and 2.
 
-mod classes;
 mod forwarding;
 mod pipelines;
 mod pubsub;
@@ -11,18 +10,15 @@ use std::collections::BTreeSet;
 
 use triune_cache::Mode;
 use triune_cache::partition::Phase;
-use triune_cache::testing::server::{Input, Settings};
-use triune_cache::txn::TxnId;
-use triune_transport::{GroupId, Nanos};
+use triune_cache::testing::server::Settings;
 
 use self::simulation::Simulation;
 use crate::cluster::Conn;
-use crate::failover::set_txn;
 
-fn start(db: u8) -> (Simulation, Conn) {
-    let mut sim = Simulation::new(1, Settings { cluster_database: db, ..Settings::default() });
+fn start() -> (Simulation, Conn) {
+    let mut sim = Simulation::new(1, Settings::default());
     let conn = sim.connect(0, Mode::Standalone);
-    assert_eq!(sim.call(conn, &format!("SELECT {db};SET a 1;SET b 2;SET c 3")), "+OK");
+    assert_eq!(sim.call(conn, "SET a 1;SET b 2;SET c 3"), "+OK");
     (sim, conn)
 }
 
@@ -32,8 +28,40 @@ fn move_all(sim: &mut Simulation, group: u32) {
 }
 
 #[test]
+fn every_database_survives_a_crash_of_the_leader() {
+    let mut sim = Simulation::start(1, Settings::default());
+    let conn = sim.connect(1, Mode::Standalone);
+    for db in 0..16 {
+        assert_eq!(sim.call(conn, &format!("SELECT {db};MSET a 1 b 2 c {db};SET lock x NX")), "+OK");
+    }
+    sim.restart(0);
+    for db in 0..16 {
+        assert_eq!(sim.call(conn, &format!("SELECT {db};INCRBY c 0")), format!(":{db}"));
+        assert_eq!(sim.call(conn, "SET lock y NX"), "$-1");
+    }
+    assert_eq!(sim.call(conn, "SELECT 0;MULTI;FLUSHALL;PUBLISH a b;SET k 1;EXEC"), "*3 +OK :0 +OK");
+    assert_eq!(sim.call(conn, "SELECT 15;DBSIZE"), ":0");
+    sim.compare_replicas();
+}
+
+#[test]
+#[cfg(feature = "lua")]
+fn databases_0_and_1_show_no_receipts_and_move_with_their_slots() {
+    let mut sim = Simulation::start(1, Settings::default());
+    let conn = sim.connect(1, Mode::Standalone);
+    let script = "EVAL \"redis.call('select', 1) return redis.call('incr', KEYS[1])\" 1 a";
+    assert_eq!(sim.call(conn, &format!("SET a 7;{script}")), ":1");
+    move_all(&mut sim, 2);
+    sim.restart(2);
+    assert_eq!(sim.call(conn, "GET a"), "$1 7");
+    assert_eq!(sim.call(conn, script), ":2");
+    assert_eq!(sim.call(conn, "SELECT 1;KEYS *"), "*1 $1 a");
+    sim.compare_replicas();
+}
+
+#[test]
 fn slots_move_to_a_group_without_commands_after_its_transfer_of_leadership_has_failed() {
-    let (mut sim, conn) = start(0);
+    let (mut sim, conn) = start();
     sim.groups[1].loses_transfer = true;
     sim.hand_over(1);
     sim.until(|sim| !sim.groups[1].loses_transfer);
@@ -45,115 +73,98 @@ fn slots_move_to_a_group_without_commands_after_its_transfer_of_leadership_has_f
 fn a_fill_token_ends_when_its_slot_moves_and_a_waiter_takes_over() {
     const MISS: &str = "FILL.GET a 3600000 3600000";
     let token_of = |reply: String| reply.strip_prefix("*2 $-1 $16 ").expect(&reply).to_owned();
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        let first = token_of(sim.call(conn, &format!("DEL a;{MISS}")));
-        let waiter = sim.connect(1, Mode::Standalone);
-        sim.call(waiter, &format!("SELECT {db}"));
-        sim.send(waiter, MISS);
-        move_all(&mut sim, 1);
-        let second = token_of(sim.reply(waiter));
-        assert_ne!(first, second);
+    let (mut sim, conn) = start();
+    let first = token_of(sim.call(conn, &format!("DEL a;{MISS}")));
+    let waiter = sim.connect(1, Mode::Standalone);
+    sim.send(waiter, MISS);
+    move_all(&mut sim, 1);
+    let second = token_of(sim.reply(waiter));
+    assert_ne!(first, second);
 
-        // The group of the first token does not see this delete.
-        sim.call(conn, "DEL a");
-        move_all(&mut sim, 2);
-        for token in [first, second] {
-            assert_eq!(sim.call(conn, &format!("FILL.SET a {token} stale")), ":0");
-        }
-        sim.compare_replicas();
+    // The group of the first token does not see this delete.
+    sim.call(conn, "DEL a");
+    move_all(&mut sim, 2);
+    for token in [first, second] {
+        assert_eq!(sim.call(conn, &format!("FILL.SET a {token} stale")), ":0");
     }
+    sim.compare_replicas();
 }
 
 #[test]
 fn marks_follow_their_slots_and_the_leadership() {
-    for db in [0, 8] {
-        let mut sim = Simulation::new(1, Settings::default());
-        let conn = sim.connect(0, Mode::Standalone);
-        assert_eq!(sim.call(conn, &format!("SELECT {db};INVALIDATE a")), ":0");
-        sim.assign(0..=16383, 1);
-        sim.until(|sim| sim.layout().phase() == Phase::Importing);
-        assert_eq!(sim.call(conn, "INVALIDATE b"), ":0");
-        sim.until(|sim| sim.is_settled());
-        sim.hand_over(1);
-        sim.until(|sim| sim.groups[1].leader == Some(2));
+    let mut sim = Simulation::new(1, Settings::default());
+    let conn = sim.connect(0, Mode::Standalone);
+    assert_eq!(sim.call(conn, "INVALIDATE a"), ":0");
+    sim.assign(0..=16383, 1);
+    sim.until(|sim| sim.layout().phase() == Phase::Importing);
+    assert_eq!(sim.call(conn, "INVALIDATE b"), ":0");
+    sim.until(|sim| sim.is_settled());
+    sim.hand_over(1);
+    sim.until(|sim| sim.groups[1].leader == Some(2));
 
-        let ttls = ["a", "b", "c"].map(|key| sim.call(conn, &format!("MULTI;SET {key} v;TTL {key};EXEC")));
-        assert_eq!(ttls, ["*2 +OK :1", "*2 +OK :1", "*2 +OK :-1"], "database {db}");
-        sim.compare_replicas();
-    }
+    let ttls = ["a", "b", "c"].map(|key| sim.call(conn, &format!("MULTI;SET {key} v;TTL {key};EXEC")));
+    assert_eq!(ttls, ["*2 +OK :1", "*2 +OK :1", "*2 +OK :-1"]);
+    sim.compare_replicas();
 }
 
 #[test]
 fn the_standalone_port_covers_all_groups_and_rejects_to_mix_them() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        for commands in [
-            "MSET a 0 b 0",
-            "RENAME a b",
-            "MULTI;DEL c;EVAL return 2 a b;EXEC",
-            "MULTI;DEL a;SORT b BY *;EXEC",
-            "MULTI;FLUSHDB;EXEC",
-            "SWAPDB 0 1",
-            "SORT l BY *",
-        ] {
-            assert!(sim.call(conn, commands).starts_with("-CROSSSLOT"), "{commands}");
-        }
-        assert_eq!(sim.call(conn, "WATCH a;MULTI;INCR a;PUBLISH x y;EXEC"), "*2 :2 :0");
-        assert_eq!(sim.call(conn, "KEYS *"), "*3 $1 b $1 c $1 a");
-        assert!(sim.call(conn, "INFO keyspace").contains("keys=3"));
-        assert_eq!((0..20).map(|_| sim.call(conn, "RANDOMKEY")).collect::<BTreeSet<_>>().len(), 3);
-        assert_eq!(sim.call(conn, "FLUSHALL x"), "-ERR syntax error");
-        assert_eq!(sim.call(conn, "FLUSHALL;RANDOMKEY"), "$-1");
+    let (mut sim, conn) = start();
+    for commands in [
+        "MSET a 0 b 0",
+        "RENAME a b",
+        "MULTI;DEL c;RENAME a b;EXEC",
+        "MULTI;DEL c;EVAL return 2 a b;EXEC",
+        "MULTI;DEL a;SORT b BY *;EXEC",
+        "MULTI;FLUSHDB;EXEC",
+        "SWAPDB 0 1",
+        "SORT l BY *",
+    ] {
+        assert!(sim.call(conn, commands).starts_with("-CROSSSLOT"), "{commands}");
     }
+    assert_eq!(sim.call(conn, "WATCH a;MULTI;INCR a;PUBLISH x y;EXEC"), "*2 :2 :0");
+    assert_eq!(sim.call(conn, "KEYS *"), "*3 $1 b $1 c $1 a");
+    assert!(sim.call(conn, "INFO keyspace").contains("keys=3"));
+    assert_eq!((0..20).map(|_| sim.call(conn, "RANDOMKEY")).collect::<BTreeSet<_>>().len(), 3);
+    assert_eq!(sim.call(conn, "FLUSHALL x"), "-ERR syntax error");
+    assert_eq!(sim.call(conn, "FLUSHALL;RANDOMKEY"), "$-1");
 }
 
 #[test]
-fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_place_of_each_watch() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        sim.hand_over(2);
-        sim.until(|sim| sim.groups[2].epoch > sim.groups[0].epoch && sim.groups[2].leader.is_some());
-        assert_eq!(sim.call(conn, "WATCH a b {a}x;MULTI;DEL a c;PUBLISH x y;EXEC"), "*2 +DEL :0");
-        let request = sim.commits.pop().unwrap();
-        let places: Vec<_> = request.watches.iter().map(|watch| (&*watch.key, watch.group, watch.epoch)).collect();
-        let epoch = |group: usize| (db == 0).then_some(sim.groups[group].epoch);
-        assert_eq!(places, [(&b"b"[..], 0, epoch(0)), (b"a", 2, epoch(2)), (b"{a}x", 2, epoch(2))]);
+fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_group_of_each_watch() {
+    let (mut sim, conn) = start();
+    assert_eq!(sim.call(conn, "WATCH a b {a}x;MULTI;DEL a c;PUBLISH x y;EXEC"), "*2 +DEL :0");
+    let request = sim.commits.pop().unwrap();
+    let places: Vec<_> = request.watches.iter().map(|watch| (&*watch.key, watch.group)).collect();
+    assert_eq!(places, [(&b"b"[..], 0), (b"a", 2), (b"{a}x", 2)]);
 
-        let renamed = sim.call(conn, "MULTI;RENAME a b;EXEC");
-        assert!(if db == 0 { renamed.ends_with("not 'rename'") } else { renamed == "*1 +RENAME" }, "{renamed}");
-        sim.commits.clear();
-
-        assert_eq!(sim.call(conn, "MULTI;DEL a;DEL {a}x;EXEC"), "*2 :1 :0");
-        sim.call(conn, "WATCH a b");
-        sim.assign(15495..=15495, 1);
-        sim.until(|sim| sim.layout().map.group_of(15495).0 == 1 && sim.is_settled());
-        assert_eq!(sim.call(conn, "GET a;MULTI;DEL c;EXEC"), "*-1");
-        assert!(sim.commits.is_empty());
-    }
+    assert_eq!(sim.call(conn, "MULTI;DEL a;DEL {a}x;EXEC"), "*2 :1 :0");
+    sim.call(conn, "WATCH a b");
+    sim.assign(15495..=15495, 1);
+    sim.until(|sim| sim.layout().map.group_of(15495).0 == 1 && sim.is_settled());
+    assert_eq!(sim.call(conn, "GET a;MULTI;DEL c;EXEC"), "*-1");
+    assert!(sim.commits.is_empty());
 }
 
 #[test]
 fn the_cluster_port_shows_each_owner_as_a_master() {
-    for db in [0, 8] {
-        let (mut sim, _) = start(db);
-        let conn = sim.connect(1, Mode::Cluster);
-        assert_eq!(sim.call(conn, "GET a"), "-MOVED 15495 host:7002");
-        assert_eq!(sim.call(conn, "RESET;SELECT 0;KEYS *"), "*1 $1 c");
-        assert_eq!(sim.call(conn, "CLUSTER GETKEYSINSLOT 7365 9"), "*1 $1 c");
-        assert!(sim.call(conn, "CLUSTER SLOTS").contains("*3 :5461 :10921 *4 $4 host :7001"));
-        sim.assign(5461..=10921, 2);
-        sim.until(|sim| sim.is_settled());
-        assert_eq!(sim.call(conn, "GET c"), "-MOVED 7365 host:7002");
-        let nodes = sim.call(conn, "CLUSTER NODES");
-        assert!(nodes.contains("myself,slave") && nodes.contains("connected 5461-16383"), "{nodes}");
-    }
+    let (mut sim, _) = start();
+    let conn = sim.connect(1, Mode::Cluster);
+    assert_eq!(sim.call(conn, "GET a"), "-MOVED 15495 host:7002");
+    assert_eq!(sim.call(conn, "RESET;SELECT 0;KEYS *"), "*1 $1 c");
+    assert_eq!(sim.call(conn, "CLUSTER GETKEYSINSLOT 7365 9"), "*1 $1 c");
+    assert!(sim.call(conn, "CLUSTER SLOTS").contains("*3 :5461 :10921 *4 $4 host :7001"));
+    sim.assign(5461..=10921, 2);
+    sim.until(|sim| sim.is_settled());
+    assert_eq!(sim.call(conn, "GET c"), "-MOVED 7365 host:7002");
+    let nodes = sim.call(conn, "CLUSTER NODES");
+    assert!(nodes.contains("myself,slave") && nodes.contains("connected 5461-16383"), "{nodes}");
 }
 
 /// Otherwise a client with an old map would pay for forwarding until the copy ends.
 #[test]
 fn the_cluster_port_names_the_source_while_slots_are_copied() {
-    let (mut sim, conn) = start(0);
+    let (mut sim, conn) = start();
     sim.call(conn, "SETRANGE c 5000000 end");
     let conn = sim.connect(0, Mode::Cluster);
     sim.assign(5461..=10921, 2);
@@ -166,38 +177,36 @@ fn the_cluster_port_names_the_source_while_slots_are_copied() {
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn values_of_every_type_and_size_move_unchanged() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        sim.call(conn, "HSET h z 1 a 2;RPUSH l 1 2;LPUSH l 0;SADD s 1 2;ZADD z 2 a 1 b;SETRANGE big 700000 end");
-        sim.call(conn, "XADD x 1 f v;XGROUP CREATE x g 0;XREADGROUP GROUP g c STREAMS x >");
-        let reads = [
-            "HGETALL h",
-            "LRANGE l 0 -1",
-            "SMEMBERS s",
-            "ZRANGE z 0 -1 WITHSCORES",
-            "GETRANGE big -3 -1",
-            "XINFO STREAM x FULL",
-        ];
-        let before = reads.map(|read| sim.call(conn, read));
-        move_all(&mut sim, 1);
-        sim.assign(0..=16383, 0);
-        // This member reloads the target's rows after every step, also between the chunks of the large value.
-        sim.until(|sim| {
-            if sim.groups.iter().all(|group| group.leader != Some(2)) {
-                sim.restart(2, &[])
-            } else {
-                sim.hand_over(2)
-            }
-            sim.is_settled()
-        });
-        assert_eq!(reads.map(|read| sim.call(conn, read)), before);
-        sim.compare_replicas();
-    }
+    let (mut sim, conn) = start();
+    sim.call(conn, "HSET h z 1 a 2;RPUSH l 1 2;LPUSH l 0;SADD s 1 2;ZADD z 2 a 1 b;SETRANGE big 700000 end");
+    sim.call(conn, "XADD x 1 f v;XGROUP CREATE x g 0;XREADGROUP GROUP g c STREAMS x >");
+    let reads = [
+        "HGETALL h",
+        "LRANGE l 0 -1",
+        "SMEMBERS s",
+        "ZRANGE z 0 -1 WITHSCORES",
+        "GETRANGE big -3 -1",
+        "XINFO STREAM x FULL",
+    ];
+    let before = reads.map(|read| sim.call(conn, read));
+    move_all(&mut sim, 1);
+    sim.assign(0..=16383, 0);
+    // This member reloads the target's rows after every step, also between the chunks of the large value.
+    sim.until(|sim| {
+        if sim.groups.iter().all(|group| group.leader != Some(2)) {
+            sim.restart(2)
+        } else {
+            sim.hand_over(2)
+        }
+        sim.is_settled()
+    });
+    assert_eq!(reads.map(|read| sim.call(conn, read)), before);
+    sim.compare_replicas();
 }
 
 #[test]
 fn a_scan_misses_no_key_that_moves_behind_its_cursor() {
-    let (mut sim, conn) = start(0);
+    let (mut sim, conn) = start();
     let page = sim.call(conn, "SCAN 0");
     assert!(page.ends_with("*1 $1 b"));
     let next = format!("SCAN {}", page.split(' ').nth(2).unwrap());
@@ -208,8 +217,8 @@ fn a_scan_misses_no_key_that_moves_behind_its_cursor() {
 
 #[test]
 fn a_flush_at_any_moment_of_a_move_deletes_old_keys_and_no_new_ones() {
-    for (db, delay) in [0, 8].into_iter().flat_map(|db| (0..30).step_by(3).map(move |delay| (db, delay))) {
-        let (mut sim, conn) = start(db);
+    for delay in (0..30).step_by(3) {
+        let (mut sim, conn) = start();
         sim.assign(10922..=16383, 0);
         sim.until(|sim| sim.layout().phase() == Phase::Importing);
         (0..delay).for_each(|_| sim.step());
@@ -220,59 +229,34 @@ fn a_flush_at_any_moment_of_a_move_deletes_old_keys_and_no_new_ones() {
 }
 
 #[test]
-fn a_move_waits_while_the_owner_of_its_target_is_short_of_memory() {
-    let (mut sim, conn) = start(0);
-    sim.input(0, Input::ShortOfMemory(true));
-    sim.assign(10922..=16383, 0);
-    sim.until(|sim| sim.layout().phase() == Phase::Importing);
-    for _ in 0..400 {
-        sim.step();
-        assert_eq!(sim.layout().phase(), Phase::Importing);
-    }
-    assert_eq!(sim.call(conn, "GET a"), "$1 1");
-
-    sim.input(0, Input::ShortOfMemory(false));
-    sim.until(|sim| sim.is_settled());
-    assert_eq!(sim.call(conn, "GET a"), "$1 1");
-}
-
-#[test]
 fn blocked_commands_and_subscriptions_follow_their_slots() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        let [popper, subscriber] = [1, 2].map(|member| sim.connect(member, Mode::Standalone));
-        sim.call(subscriber, "SSUBSCRIBE a");
-        sim.call(popper, &format!("SELECT {db}"));
-        sim.send(popper, "BLPOP {a}list 0");
-        move_all(&mut sim, 1);
-        assert_eq!(sim.call(conn, "RPUSH {a}list x;SPUBLISH a y"), ":1");
-        assert_eq!(sim.reply(popper), "*2 $7 {a}list $1 x");
-        assert_eq!(sim.reply(subscriber), "*3 $8 smessage $1 a $1 y");
-    }
+    let (mut sim, conn) = start();
+    let [popper, subscriber] = [1, 2].map(|member| sim.connect(member, Mode::Standalone));
+    sim.call(subscriber, "SSUBSCRIBE a");
+    sim.send(popper, "BLPOP {a}list 0");
+    move_all(&mut sim, 1);
+    assert_eq!(sim.call(conn, "RPUSH {a}list x;SPUBLISH a y"), ":1");
+    assert_eq!(sim.reply(popper), "*2 $7 {a}list $1 x");
+    assert_eq!(sim.reply(subscriber), "*3 $8 smessage $1 a $1 y");
 }
 
 #[test]
 fn watch_notices_a_key_that_came_and_went_while_its_slot_was_away() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        sim.call(conn, "WATCH {b}x");
-        move_all(&mut sim, 1);
-        sim.call(conn, "SET {b}x 1;DEL {b}x");
-        move_all(&mut sim, 0);
-        assert_eq!(sim.call(conn, "MULTI;EXEC"), "*-1");
-    }
+    let (mut sim, conn) = start();
+    sim.call(conn, "WATCH {b}x");
+    move_all(&mut sim, 1);
+    sim.call(conn, "SET {b}x 1;DEL {b}x");
+    move_all(&mut sim, 0);
+    assert_eq!(sim.call(conn, "MULTI;EXEC"), "*-1");
 }
 
 #[test]
 fn a_write_whose_reply_is_lost_in_a_handover_does_not_run_again() {
-    let (mut sim, conn) = start(0);
+    let (mut sim, conn) = start();
+    sim.broken_link = Some((1, 0));
     sim.send(conn, "INCR c");
     sim.step();
     sim.hand_over(1);
-    sim.until(|sim| {
-        sim.frames.retain(|(from, to, _)| (*from, *to) != (1, 0));
-        sim.groups[1].leader == Some(2)
-    });
     assert_eq!(sim.reply(conn), "CLOSED");
     let conn = sim.connect(0, Mode::Standalone);
     assert_eq!(sim.call(conn, "GET c"), "$1 4");
@@ -284,22 +268,19 @@ fn write_during_handover(sim: &mut Simulation, lost: (usize, usize)) -> Vec<Stri
     for conn in &conns {
         sim.send(*conn, "INCR c");
     }
-    let lose_frames = |sim: &mut Simulation| sim.frames.retain(|(from, to, _)| (*from, *to) != lost);
-    lose_frames(sim);
+    sim.broken_link = Some(lost);
     sim.step();
     sim.hand_over(1);
-    sim.until(|sim| {
-        lose_frames(sim);
-        sim.groups[1].leader == Some(2)
-    });
+    sim.until(|sim| sim.groups[1].leader == Some(2));
+    sim.broken_link = None;
     conns.into_iter().map(|conn| sim.reply(conn)).collect()
 }
 
 #[test]
 fn a_reply_that_was_lost_before_a_restart_disconnects_no_later_client() {
-    let (mut sim, _) = start(0);
+    let (mut sim, _) = start();
     assert_eq!(write_during_handover(&mut sim, (1, 0)), ["CLOSED"; 200]);
-    sim.restart(0, &[]);
+    sim.restart(0);
     let conn = sim.connect(0, Mode::Standalone);
     for successor in [0, 1] {
         sim.hand_over(1);
@@ -313,34 +294,8 @@ fn a_reply_that_was_lost_before_a_restart_disconnects_no_later_client() {
 }
 
 #[test]
-fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
-    let (mut sim, conn) = start(0);
-    sim.hand_over(1);
-    sim.until(|sim| sim.groups[1].leader == Some(2));
-    let id = TxnId::new(GroupId(1), 1);
-    sim.input(2, Input::RestoreLocks(sim.groups[1].epoch, id, set_txn("c", "voted")));
-    sim.input(2, Input::Conclude(id, Some(true)));
-    assert_eq!(sim.call(conn, "GET c"), "$5 voted");
-    assert_eq!(sim.memory_losses(), 0, "the owner must have inherited the values");
-}
-
-#[test]
-fn a_new_term_of_the_same_leader_waits_for_a_locked_key_and_keeps_its_value() {
-    let (mut sim, conn) = start(0);
-    let (id, epoch, locked_at) = (TxnId::new(GroupId(1), 1), sim.groups[1].epoch, sim.now);
-    sim.input(1, Input::Prepare(id, set_txn("c", "aborted")));
-    sim.renew_term(1);
-    sim.until(|sim| sim.now.since(locked_at) > Nanos::from_secs(2));
-    assert_eq!(sim.groups[1].epoch, epoch);
-
-    sim.input(1, Input::Conclude(id, None));
-    sim.until(|sim| sim.groups[1].epoch > epoch);
-    assert_eq!(sim.call(conn, "GET c"), "$1 3");
-}
-
-#[test]
 fn a_registration_that_has_missed_its_term_does_not_count_as_an_owner() {
-    let (mut sim, conn) = start(0);
+    let (mut sim, conn) = start();
     sim.hand_over(0);
     sim.until(|sim| sim.groups[0].leader == Some(1) && sim.groups[0].has_proposals());
     sim.elect(0, 1);
@@ -349,126 +304,50 @@ fn a_registration_that_has_missed_its_term_does_not_count_as_an_owner() {
 }
 
 #[test]
-fn the_values_survive_successors_that_lose_their_term_before_they_serve() {
-    for later_leaders in [&[2][..], &[0], &[1], &[2, 0]] {
-        let (mut sim, conn) = start(0);
-        sim.hand_over(1);
-        sim.until(|sim| sim.groups[1].leader == Some(2));
-        for leader in later_leaders {
-            sim.until(|sim| sim.groups[1].has_proposals());
-            sim.commit_proposals(1);
-            sim.elect(1, *leader);
-        }
-        assert_eq!(sim.call(conn, "GET c"), "$1 3", "{later_leaders:?}");
-        assert_eq!(sim.memory_losses(), 0);
-    }
-}
-
-#[test]
-fn a_near_cache_entry_is_dropped_before_its_key_is_written_in_another_group() {
-    let mut sim = Simulation::new(1, Settings { near_cache_ttl: Nanos::from_secs(2), ..Settings::default() });
-    let [reader, writer] = [1, 0].map(|member| sim.connect(member, Mode::Standalone));
-    sim.call(writer, "SET b old");
-    sim.until(|sim| {
-        (0..20).for_each(|_| {
-            let conn = sim.connect(1, Mode::Standalone);
-            sim.send(conn, "GET b");
-        });
-        sim.send(reader, "GET b");
-        !sim.output(reader).is_empty() || sim.reply(reader).is_empty()
-    });
-    sim.isolated = Some(1);
-    sim.assign(0..=5460, 2);
-    sim.until(|sim| sim.layout().phase() == Phase::Released);
-    assert_eq!(sim.call(writer, "SET b new"), "+OK");
-    sim.send(reader, "GET b");
-    assert_eq!(sim.output(reader), "");
-}
-
-#[test]
-fn values_that_the_target_has_changed_are_not_sent_again_after_its_crash() {
-    let (mut sim, _) = start(0);
-    let conn = sim.connect(1, Mode::Standalone);
-    sim.assign(0..=5460, 1);
-    sim.until(|sim| sim.layout().phase() == Phase::Importing);
-    // The source never gets the ack for the last chunk.
-    sim.until(|sim| sim.serves(1, "b"));
-    sim.send(conn, "SET b new");
-    assert_eq!(sim.output(conn), "+OK");
-    sim.restart(1, &[]);
-    sim.until(|sim| sim.is_settled());
-    let conn = sim.connect(0, Mode::Standalone);
-    assert_eq!(sim.call(conn, "GET b"), "$-1");
-}
-
-#[test]
-fn saved_values_are_used_only_if_nobody_has_served_since() {
-    let (mut sim, _) = start(0);
-    let files = [0, 1, 2].map(|member| sim.save(member));
-    for expected in [":3", ":0"] {
-        (0..3).for_each(|member| sim.restart(member, &files[member]));
-        let conn = sim.connect(0, Mode::Standalone);
-        assert_eq!(sim.call(conn, "DBSIZE"), expected);
-    }
-}
-
-#[test]
 fn the_groups_on_a_member_share_its_memory() {
     let mut sim = Simulation::new(1, Settings { maxmemory: 3 << 20, ..Settings::default() });
     let conn = sim.connect(0, Mode::Standalone);
-    assert_eq!(sim.call(conn, "SETRANGE c 1700000 x;SET {c}1 x"), "+OK");
-    sim.hand_over(0);
-    sim.until(|sim| sim.groups[0].leader == Some(1));
-    assert!(sim.call(conn, "GET b;SET {c}2 x").starts_with("-OOM"));
-    assert!(sim.call(conn, "SELECT 8;SETRANGE c 1700000 x;SET {c}1 x").starts_with("-OOM"));
+    assert!(sim.call(conn, "SETRANGE c 1700000 x;SET {c}1 x").starts_with("-OOM"));
 }
 
 #[test]
 #[cfg(feature = "lua")]
-fn a_script_has_the_memory_limit_of_its_class() {
-    let mut sim = Simulation::new(1, Settings { maxmemory: 224 << 20, ..Settings::default() });
+fn a_script_has_the_memory_limit_of_its_group() {
+    let mut sim = Simulation::new(1, Settings { maxmemory: 3 << 20, ..Settings::default() });
     let conn = sim.connect(0, Mode::Standalone);
     let set = "EVAL \"return redis.call('set', KEYS[1], 1)\" 1 {a}1";
-    assert_eq!(sim.call(conn, &format!("SETRANGE a {} x;{set}", 205 << 20)), "+OK");
-    assert!(sim.call(conn, &format!("CONFIG SET maxmemory 3mb;{set}")).starts_with("-OOM"));
-    assert!(sim.call(conn, &format!("SELECT 8;SETRANGE a 1700000 x;{set}")).starts_with("-OOM"));
+    assert_eq!(sim.call(conn, set), "+OK");
+    assert!(sim.call(conn, &format!("SETRANGE a 1700000 x;{set}")).starts_with("-OOM"));
 }
 
 #[test]
 #[cfg(feature = "lua")]
 fn a_script_swaps_databases_only_if_its_group_has_all_slots() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        let swap = format!("EVAL \"return redis.call('swapdb', {db}, {})\" 1 b", db + 1);
-        assert!(sim.call(conn, &swap).starts_with("-CROSSSLOT"));
-        assert_eq!(sim.call(conn, "DBSIZE"), ":3");
-        move_all(&mut sim, 0);
-        assert_eq!(sim.call(conn, &format!("{swap};DBSIZE")), ":0");
-    }
+    let (mut sim, conn) = start();
+    let swap = "EVAL \"return redis.call('swapdb', 0, 1)\" 1 b";
+    assert!(sim.call(conn, swap).starts_with("-CROSSSLOT"));
+    assert_eq!(sim.call(conn, "DBSIZE"), ":3");
+    move_all(&mut sim, 0);
+    assert_eq!(sim.call(conn, &format!("{swap};DBSIZE")), ":0");
 }
 
 #[test]
 #[cfg(feature = "lua")]
 fn a_script_without_declared_keys_runs_in_the_group_that_has_all_slots() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        move_all(&mut sim, 1);
-        let script = "EVAL \"return redis.call('incr', 'undeclared')\" 0";
-        assert_eq!(sim.call(conn, script), ":1");
-        sim.call(conn, &format!("MULTI;{script};EXEC"));
-        assert_eq!(sim.call(conn, "INCR undeclared"), ":3");
-    }
+    let (mut sim, conn) = start();
+    move_all(&mut sim, 1);
+    let script = "EVAL \"return redis.call('incr', 'undeclared')\" 0";
+    assert_eq!(sim.call(conn, script), ":1");
+    sim.call(conn, &format!("MULTI;{script};EXEC"));
+    assert_eq!(sim.call(conn, "INCR undeclared"), ":3");
 }
 
 #[test]
 #[cfg(feature = "lua")]
 fn a_script_does_not_join_a_round_that_began_before_its_slot_arrived() {
-    let (mut sim, _) = start(8);
+    let (mut sim, _) = start();
     let [early, late] = [(); 2].map(|()| sim.connect(1, Mode::Standalone));
     let get = |key| format!("EVAL \"return redis.call('get', KEYS[1])\" 1 {key}");
-    for conn in [early, late] {
-        sim.call(conn, "SELECT 8");
-    }
     let slot = triune_cache::slot(b"a");
     sim.assign(slot..=slot, 1);
     sim.until(|sim| sim.layout().phase() == Phase::Released);
@@ -482,41 +361,22 @@ fn a_script_does_not_join_a_round_that_began_before_its_slot_arrived() {
 }
 
 #[test]
-#[cfg(feature = "lua")]
-fn a_member_that_is_about_to_save_ends_its_round_and_starts_no_other() {
-    let (mut sim, _) = start(0);
-    for _ in 0..2 {
-        let conn = sim.connect(0, Mode::Standalone);
-        sim.send(conn, "EVAL \"return redis.call('incr', KEYS[1])\" 1 b");
-    }
-    assert!(!sim.prepare_save(0));
-    sim.step();
-    assert!(sim.prepare_save(0));
-    let files = [0, 1, 2].map(|member| sim.save(member));
-    (0..3).for_each(|member| sim.restart(member, &files[member]));
-    let conn = sim.connect(0, Mode::Standalone);
-    assert_eq!(sim.call(conn, "GET b"), "$1 3");
-}
-
-#[test]
 fn slot_stats_counts_the_keys_in_the_slots_of_a_master() {
-    for db in [0, 8] {
-        let (mut sim, conn) = start(db);
-        assert_eq!(sim.call(conn, "SET {a}2 v"), "+OK");
-        let conns = [0, 1, 2].map(|member| sim.connect(member, Mode::Cluster));
-        let row = |slot, keys| format!("*2 :{slot} *2 $9 key-count :{keys}");
-        let replies = conns.map(|conn| sim.call(conn, "CLUSTER SLOT-STATS SLOTSRANGE 15495 15496"));
-        let of_a = format!("*2 {} {}", row(15495, 2), row(15496, 0));
-        assert!(replies.contains(&of_a) && replies.iter().all(|reply| *reply == of_a || reply == "*0"), "{replies:?}");
-        let replies = conns.map(|conn| sim.call(conn, "CLUSTER SLOT-STATS ORDERBY key-count LIMIT 1"));
-        assert!(replies.contains(&format!("*1 {}", row(15495, 2))), "{replies:?}");
-        move_all(&mut sim, 1);
-        for (options, reply) in [
-            ("key-count LIMIT 3", format!("*3 {} {} {}", row(15495, 2), row(3300, 1), row(7365, 1))),
-            ("key-count ASC LIMIT 1", format!("*1 {}", row(0, 0))),
-            ("cpu-usec", "-ERR Unrecognized sort metric for ORDERBY.".into()),
-        ] {
-            assert_eq!(sim.call(conns[0], &format!("CLUSTER SLOT-STATS ORDERBY {options}")), reply);
-        }
+    let (mut sim, conn) = start();
+    assert_eq!(sim.call(conn, "SET {a}2 v"), "+OK");
+    let conns = [0, 1, 2].map(|member| sim.connect(member, Mode::Cluster));
+    let row = |slot, keys| format!("*2 :{slot} *2 $9 key-count :{keys}");
+    let replies = conns.map(|conn| sim.call(conn, "CLUSTER SLOT-STATS SLOTSRANGE 15495 15496"));
+    let of_a = format!("*2 {} {}", row(15495, 2), row(15496, 0));
+    assert!(replies.contains(&of_a) && replies.iter().all(|reply| *reply == of_a || reply == "*0"), "{replies:?}");
+    let replies = conns.map(|conn| sim.call(conn, "CLUSTER SLOT-STATS ORDERBY key-count LIMIT 1"));
+    assert!(replies.contains(&format!("*1 {}", row(15495, 2))), "{replies:?}");
+    move_all(&mut sim, 1);
+    for (options, reply) in [
+        ("key-count LIMIT 3", format!("*3 {} {} {}", row(15495, 2), row(3300, 1), row(7365, 1))),
+        ("key-count ASC LIMIT 1", format!("*1 {}", row(0, 0))),
+        ("cpu-usec", "-ERR Unrecognized sort metric for ORDERBY.".into()),
+    ] {
+        assert_eq!(sim.call(conns[0], &format!("CLUSTER SLOT-STATS ORDERBY {options}")), reply);
     }
 }

@@ -1,7 +1,7 @@
 //! Subscribers across changes of owner.
 
+use triune_cache::Mode;
 use triune_cache::testing::server::{Input, Settings};
-use triune_cache::{Classes, Mode};
 use triune_transport::{GroupId, Nanos};
 
 use super::move_all;
@@ -10,7 +10,7 @@ use crate::cluster::{Conn, id};
 
 /// Member 0 is the owner, and each member has a subscriber.
 fn start(seed: u64) -> (Simulation, [Conn; 3]) {
-    let mut sim = Simulation::start(seed, Settings { classes: Some(Classes::default()), ..Settings::default() });
+    let mut sim = Simulation::start(seed, Settings::default());
     let subscribers = [0, 1, 2].map(|member| sim.connect(member, Mode::Standalone));
     for subscriber in subscribers {
         assert_eq!(sim.call(subscriber, "SUBSCRIBE ch"), "*3 $9 subscribe $2 ch :1");
@@ -25,7 +25,6 @@ fn planned_changes_of_owner_lose_no_message_of_a_script_and_disconnect_nobody() 
     for seed in crate::seeds(4) {
         let (mut sim, subscribers) = start(seed);
         let publisher = sim.connect(2, Mode::Standalone);
-        sim.call(publisher, &format!("SELECT {}", seed % 2 * 8));
         sim.is_lossy = true;
         let mut count = 0;
         while sim.groups[0].epoch < 40 {
@@ -118,12 +117,11 @@ fn a_subscriber_is_disconnected_if_its_member_misses_the_last_publications_of_a_
     retire_groups(&mut sim);
 
     // Member 2 gets no frames of the group's owner, but follows the logs.
+    sim.broken_link = Some((1, 2));
     sim.assign(0..=16383, 0);
     let mut settled_at = None;
-    sim.until(|sim| {
-        sim.frames.retain(|(from, to, _)| (*from, *to) != (1, 2));
-        sim.is_settled() && sim.now.since(*settled_at.get_or_insert(sim.now)) > Nanos::from_millis(500)
-    });
+    sim.until(|sim| sim.is_settled() && sim.now.since(*settled_at.get_or_insert(sim.now)) > Nanos::from_millis(500));
+    sim.broken_link = None;
     sim.elect(1, 0);
     assert_eq!(sim.reply(last), "CLOSED");
     assert_eq!(sim.output(first), "");

@@ -1,13 +1,12 @@
 //! Seeded runs in which slots move all the time. Each party crashes, is partitioned or hands over in each phase of a
 //! move.
 //!
-//! 1. At no moment do two members serve a slot.
-//! 2. A key's version never repeats: `WATCH` notices a write, wherever the key has been since.
-//! 3. A read returns the newest acknowledged value. It may miss only in the memory class, after a failure.
-//! 4. The same holds for a transaction from the moment that any member has applied it.
-//! 5. A key keeps its deadline. Once it was seen as expired it does not return, although clocks differ.
-//! 6. No command takes effect twice, and `DBSIZE` counts each key once.
-//! 7. Every move ends, and the replicas are equal.
+//! 1. A key's version never repeats: `WATCH` notices a write, wherever the key has been since.
+//! 2. A read returns the newest acknowledged value.
+//! 3. The same holds for a transaction from the moment that any member has applied it.
+//! 4. A key keeps its deadline. Once it was seen as expired it does not return, although clocks differ.
+//! 5. No command takes effect twice, and `DBSIZE` counts each key once.
+//! 6. Every move ends, and the replicas are equal.
 //!
 //! `SEED` is the first seed, and `SEEDS` their number.
 
@@ -15,13 +14,12 @@ use std::collections::VecDeque;
 
 use triune_cache::Mode;
 use triune_cache::partition::Phase;
-use triune_cache::testing::server::{Input, Settings};
-use triune_cache::txn::TxnId;
+use triune_cache::testing::server::Settings;
+use triune_cache::txn::{Step, Txn, TxnId};
 use triune_transport::Nanos;
 
 use super::simulation::Simulation;
 use crate::cluster::Conn;
-use crate::failover::set_txn;
 
 #[test]
 fn moves_and_planned_transfers_cause_no_miss() {
@@ -51,8 +49,8 @@ fn seeds() -> impl Iterator<Item = u64> {
 struct Run {
     sim: Simulation,
     clients: Vec<Client>,
-    /// By key: the newest acknowledged value, and when it was sent.
-    floors: Vec<Option<(u64, Nanos)>>,
+    /// By key: the newest acknowledged value.
+    floors: Vec<Option<u64>>,
     last_value: u64,
     /// Ends a group's term without a failure.
     planned_change: fn(&mut Simulation, usize),
@@ -60,7 +58,6 @@ struct Run {
 
 struct Client {
     conn: Conn,
-    db: u8,
     key: usize,
     script: VecDeque<(String, Expect)>,
     sent_at: Option<Nanos>,
@@ -71,29 +68,22 @@ struct Client {
 enum Expect {
     Anything,
     Exactly(&'static str),
-    /// The same, unless the memory class was lost after this time.
-    Kept(&'static str, Nanos),
     Written(u64),
-    AtLeast(Option<(u64, Nanos)>),
+    AtLeast(Option<u64>),
     Expiring,
-    Txn {
-        value: u64,
-        epoch: u64,
-    },
+    Txn { value: u64, epoch: u64 },
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
         let mut sim = Simulation::new(seed, Settings::default());
         let conn = sim.connect(0, Mode::Standalone);
-        for db in [1, 9] {
-            sim.call(conn, &format!("SELECT {db}"));
-            (0..12).for_each(|key| assert_eq!(sim.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
-        }
+        sim.call(conn, "SELECT 1");
+        (0..12).for_each(|key| assert_eq!(sim.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
         sim.is_lossy = true;
         let mut run =
             Self { sim, clients: Vec::new(), floors: Vec::new(), last_value: 0, planned_change: Simulation::hand_over };
-        run.clients = (0..9).map(|index| run.connect(index % 3, if index < 6 { 0 } else { 8 })).collect();
+        run.clients = (0..9).map(|index| run.connect(index % 3)).collect();
         run
     }
 
@@ -128,20 +118,15 @@ impl Run {
             (0..self.sim.rng.below(20)).for_each(|_| self.step());
             member = (member + self.sim.rng.index(2).unwrap()) % 3;
         }
-        self.sim.failed_over_at = self.sim.now;
-        let file = match self.sim.rng.below(4) {
-            0 => {
-                self.sim.isolated = Some(member);
-                (0..self.sim.rng.below(100)).for_each(|_| self.step());
-                self.sim.isolated = None;
-                return;
-            }
-            1 => self.sim.save(member),
-            _ => Vec::new(),
-        };
-        self.sim.restart(member, &file);
+        if self.sim.rng.below(4) == 0 {
+            self.sim.isolated = Some(member);
+            (0..self.sim.rng.below(100)).for_each(|_| self.step());
+            self.sim.isolated = None;
+            return;
+        }
+        self.sim.restart(member);
         for index in (member..self.clients.len()).step_by(3) {
-            self.clients[index] = self.connect(member, self.clients[index].db);
+            self.clients[index] = self.connect(member);
         }
     }
 
@@ -155,7 +140,6 @@ impl Run {
             }
         }
         (0..self.sim.rng.below(6)).for_each(|_| self.step());
-        self.sim.failed_over_at = self.sim.now;
         self.sim.depose(group);
     }
 
@@ -168,25 +152,21 @@ impl Run {
     }
 
     /// A write without a reply may still take effect, so each connection has a key of its own.
-    fn connect(&mut self, member: usize, db: u8) -> Client {
+    fn connect(&mut self, member: usize) -> Client {
         self.floors.push(None);
         let conn = self.sim.connect(member, Mode::Standalone);
-        let script = [(format!("SELECT {db}"), Expect::Anything)].into();
-        Client { conn, db, key: self.floors.len() - 1, script, sent_at: None, has_seen_expiry: false }
+        Client { conn, key: self.floors.len() - 1, script: VecDeque::new(), sent_at: None, has_seen_expiry: false }
     }
 
     fn step(&mut self) {
         self.sim.step();
         (0..self.clients.len()).for_each(|index| self.step_client(index));
-        let key = self.sim.rng.below(100).to_string();
-        assert!((0..3).filter(|member| self.sim.serves(*member, &key)).count() <= 1, "a slot has two owners");
     }
 
     fn step_client(&mut self, index: usize) {
-        let Client { conn, db, key, sent_at, .. } = self.clients[index];
+        let Client { conn, key, sent_at, .. } = self.clients[index];
         let Some((command, expect)) = self.clients[index].script.front().cloned() else {
-            (self.clients[index].script, self.clients[index].has_seen_expiry) =
-                (self.draw_script(db, key).into(), false);
+            (self.clients[index].script, self.clients[index].has_seen_expiry) = (self.draw_script(key).into(), false);
             return;
         };
         let Some(sent_at) = sent_at else {
@@ -194,40 +174,36 @@ impl Run {
             return self.sim.send(conn, &command);
         };
         let reply = self.sim.output(conn);
-        let may_miss = |since| db == 0 && since <= self.sim.failed_over_at;
         match (expect, &*reply) {
             (Expect::Txn { value, epoch }, _) => match self.sim.txns.get(&TxnId(value)) {
-                Some(true) => self.floors[key] = Some((value, sent_at.since(Nanos::from_millis(10)))),
+                Some(true) => self.floors[key] = Some(value),
                 None if epoch == self.sim.groups[0].epoch && self.sim.now.since(sent_at).as_millis() < 1000 => {
                     return;
                 }
-                None => return self.clients[index] = self.connect(conn.0, db),
+                None => return self.clients[index] = self.connect(conn.0),
                 Some(false) => {}
             },
             (_, "") => return,
             _ if reply == "CLOSED" || reply.contains("LOADING") || reply.contains("TRYAGAIN") => {
-                return self.clients[index] = self.connect(conn.0, db);
+                return self.clients[index] = self.connect(conn.0);
             }
             (Expect::Anything, _) if !reply.starts_with('-') => {}
-            (Expect::Exactly(wanted) | Expect::Kept(wanted, _), _) if reply == wanted => {}
-            (Expect::Kept(_, since), _) | (Expect::AtLeast(Some((_, since))), "$-1") if may_miss(since) => {}
-            (Expect::Written(value), "+OK") => self.floors[key] = Some((value, sent_at)),
-            (Expect::AtLeast(floor), _)
-                if reply.split_once(' ').map(|(_, value)| value.parse().unwrap()) >= floor.map(|(value, _)| value) => {}
+            (Expect::Exactly(wanted), _) if reply == wanted => {}
+            (Expect::Written(value), "+OK") => self.floors[key] = Some(value),
+            (Expect::AtLeast(floor), _) if reply.split_once(' ').map(|(_, value)| value.parse().unwrap()) >= floor => {}
             (Expect::Expiring, ":0") => self.clients[index].has_seen_expiry = true,
             (Expect::Expiring, ":1") if !self.clients[index].has_seen_expiry => {}
-            _ => panic!("{command} in database {db} got {reply}, expected {expect:?}, at {:?}", self.sim.layout()),
+            _ => panic!("{command} got {reply}, expected {expect:?}, at {:?}", self.sim.layout()),
         }
         self.clients[index].script.pop_front();
         self.clients[index].sent_at = None;
     }
 
-    fn draw_script(&mut self, db: u8, key: usize) -> Vec<(String, Expect)> {
+    fn draw_script(&mut self, key: usize) -> Vec<(String, Expect)> {
         self.last_value += 1;
         let value = self.last_value;
         let any = |command: String| (command, Expect::Anything);
-        let peers: Vec<_> = self.clients.iter().filter(|client| client.db == db).map(|client| client.key).collect();
-        let other = *self.sim.rng.pick(&peers).unwrap();
+        let other = self.sim.rng.pick(&self.clients).unwrap().key;
         match (self.sim.rng.below(20), self.sim.groups[0].leader) {
             (0, _) => vec![
                 any(format!("WATCH w{key}")),
@@ -241,13 +217,14 @@ impl Run {
                     .concat()
             }
             (2, _) => vec![
-                any(format!("SELECT {}", db + 1)),
-                ("DBSIZE".into(), Expect::Kept(":12", Nanos(1))),
-                (format!("PEXPIRETIME {}", value % 12), Expect::Kept(":99999999", Nanos(1))),
-                any(format!("SELECT {db}")),
+                any("SELECT 1".into()),
+                ("DBSIZE".into(), Expect::Exactly(":12")),
+                (format!("PEXPIRETIME {}", value % 12), Expect::Exactly(":99999999")),
+                any("SELECT 0".into()),
             ],
-            (3..=5, Some(leader)) if db == 0 => {
-                self.sim.input(leader, Input::Prepare(TxnId(value), set_txn(&key.to_string(), &value.to_string())));
+            (3..=5, Some(_)) => {
+                let set = Step::set(0, key.to_string().into(), value.to_string().into(), None);
+                self.sim.propose(TxnId(value), Txn::new(Vec::new(), vec![set], Vec::new()));
                 vec![(String::new(), Expect::Txn { value, epoch: self.sim.groups[0].epoch })]
             }
             (6..=8, _) => vec![(format!("SADD s{key} {value}"), Expect::Exactly(":1"))],

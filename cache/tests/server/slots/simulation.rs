@@ -11,7 +11,7 @@ use triune_cache::testing::server::{
 };
 use triune_cache::testing::{Durable, Loader, ReplyPolicy, Stamp};
 use triune_cache::txn::{Txn, TxnId};
-use triune_cache::{Classes, End, Mode, Replies};
+use triune_cache::{End, Mode, Replies};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
@@ -25,16 +25,14 @@ pub(super) struct Simulation {
     pub(super) groups: [Group; 3],
     pub(super) isolated: Option<usize>,
     pub(super) is_lossy: bool,
+    /// All frames from the first member to the second are lost.
+    pub(super) broken_link: Option<(usize, usize)>,
     /// No time passes and no round of scripts runs, while logs and frames continue.
     pub(super) is_frozen: bool,
-    /// The last election that was not a planned transfer.
-    pub(super) failed_over_at: Nanos,
     /// Whether each applied transaction was executed.
     pub(super) txns: BTreeMap<TxnId, bool>,
-    pub(super) frames: Vec<(usize, usize, Bytes)>,
-    /// For members that start from now on.
-    pub(super) settings: Settings,
-    pub(super) warnings: Vec<String>,
+    frames: Vec<(usize, usize, Bytes)>,
+    settings: Settings,
     /// Each has been answered with the names of its commands.
     pub(super) commits: Vec<CommitRequest>,
     auditor: Auditor,
@@ -76,7 +74,7 @@ pub(super) struct Group {
 enum Entry {
     Begin(u64),
     Request { boot: u64, call: u64, request: DurableRequest },
-    Txn { boot: u64, id: TxnId, txn: Txn },
+    Txn { id: TxnId, txn: Txn },
 }
 
 impl Clock for FixedClock {
@@ -110,8 +108,7 @@ impl ScriptHost for Member {
 impl Simulation {
     /// Returns when the slots have spread. Member *n* leads group *n*.
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
-        let mut sim =
-            Self::start(seed, Settings { classes: settings.classes.or(Some(Classes::default())), ..settings });
+        let mut sim = Self::start(seed, settings);
         let request = DurableRequest::Step(Step::SetGoal(SlotMap::default().spread(&[0, 1, 2].map(GroupId))));
         sim.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
         sim.until(|sim| sim.layout().map.sole_group().is_none() && sim.is_settled());
@@ -127,11 +124,10 @@ impl Simulation {
             groups: Default::default(),
             isolated: None,
             is_lossy: false,
+            broken_link: None,
             is_frozen: false,
-            failed_over_at: Nanos::ZERO,
             txns: BTreeMap::new(),
             frames: Vec::new(),
-            warnings: Vec::new(),
             commits: Vec::new(),
             auditor: Auditor::default(),
             settings,
@@ -192,6 +188,11 @@ impl Simulation {
         self.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
     }
 
+    /// Proposes a transaction in group 0.
+    pub(super) fn propose(&mut self, id: TxnId, txn: Txn) {
+        self.groups[0].proposals.push(Entry::Txn { id, txn });
+    }
+
     pub(super) fn hand_over(&mut self, group: usize) {
         self.hand_over_to(group, &[1, 2]);
     }
@@ -209,22 +210,8 @@ impl Simulation {
         self.input(leader, Input::HandOver(GroupId(group as u32), epoch, candidates));
     }
 
-    pub(super) fn prepare_save(&mut self, index: usize) -> bool {
-        self.members[index].server.prepare_save()
-    }
-
-    pub(super) fn save(&mut self, index: usize) -> Vec<Bytes> {
-        let mut file = Vec::new();
-        let write = |record: &[u8]| {
-            file.push(Bytes::copy_from_slice(record));
-            Ok::<(), ()>(())
-        };
-        self.members[index].server.save(write).unwrap();
-        file
-    }
-
-    /// The member loses all but its rows and `file`.
-    pub(super) fn restart(&mut self, index: usize, file: &[Bytes]) {
+    /// The member loses all but its rows.
+    pub(super) fn restart(&mut self, index: usize) {
         let replicas = mem::take(&mut self.members[index].replicas).map(|mut replica| {
             let mut loader = Loader::default();
             replica.flush();
@@ -232,7 +219,6 @@ impl Simulation {
             Replica { durable: loader.finish().unwrap(), epoch: 0, ..replica }
         });
         self.members[index] = self.boot(index, replicas);
-        file.iter().for_each(|record| assert!(self.members[index].server.load(record.clone())));
         self.frames.retain(|(from, ..)| *from != index);
         for group in &mut self.groups {
             group.leader.take_if(|leader| *leader == index);
@@ -292,15 +278,6 @@ impl Simulation {
         })
     }
 
-    /// Only an owner answers without a message.
-    pub(super) fn serves(&mut self, index: usize, key: &str) -> bool {
-        let conn = self.connect(index, Mode::Standalone);
-        self.send(conn, &format!("TYPE {key}"));
-        let reply = self.output(conn);
-        self.input(index, Input::Closed(conn.1));
-        !reply.is_empty()
-    }
-
     /// Whether the member serves as the owner of group 0.
     pub(super) fn owns(&mut self, index: usize) -> bool {
         let conn = self.connect(index, Mode::Standalone);
@@ -308,10 +285,6 @@ impl Simulation {
         let reply = self.output(conn);
         self.input(index, Input::Closed(conn.1));
         !reply.is_empty()
-    }
-
-    pub(super) fn memory_losses(&self) -> u64 {
-        self.members.iter().map(|member| member.server.counters().memory_losses).sum()
     }
 
     pub(super) fn input(&mut self, index: usize, input: Input) {
@@ -332,7 +305,7 @@ impl Simulation {
             if matches!(fate, 1 | 2) {
                 self.frames.push((from, to, frame.clone()));
             }
-            if fate >= 2 && self.is_reachable(from) && self.is_reachable(to) {
+            if fate >= 2 && self.broken_link != Some((from, to)) && self.is_reachable(from) && self.is_reachable(to) {
                 self.input(to, Input::Frame(id(from), frame));
             }
         }
@@ -396,13 +369,6 @@ impl Simulation {
         self.elect(group, leader);
     }
 
-    /// Commits all that has been proposed in the group. No member applies it yet.
-    pub(super) fn commit_proposals(&mut self, group: usize) {
-        for entry in mem::take(&mut self.groups[group].proposals) {
-            self.commit(group, entry);
-        }
-    }
-
     fn commit(&mut self, group: usize, entry: Entry) {
         let Group { log, leader, .. } = &self.groups[group];
         let now_ms = log.last().map_or(0, |(_, stamp)| stamp.now_ms).max(self.unix_ms(leader.unwrap()));
@@ -427,7 +393,6 @@ impl Simulation {
                 if self.rng.coin() { self.commit(group, entry) } else { self.groups[group].proposals.push(entry) }
             }
         } else if self.now.since(*heartbeat_at) >= LEASE && self.is_reachable(candidate) {
-            self.failed_over_at = self.now;
             self.elect(group, candidate);
         } else if let Some(successor) = self.groups[group].successor.take().filter(|index| self.is_reachable(*index)) {
             self.elect(group, successor);
@@ -459,10 +424,9 @@ impl Simulation {
             Entry::Request { boot, call, request } => {
                 Some(Input::Durable(*call, execute(durable, request, *stamp, boot == own))).filter(|_| boot == own)
             }
-            Entry::Txn { boot, id, txn } => {
-                let is_executed = durable.commit(txn, true, *stamp).is_ok();
-                self.txns.insert(*id, is_executed);
-                (boot == own).then_some(Input::Conclude(*id, is_executed.then_some(true)))
+            Entry::Txn { id, txn } => {
+                self.txns.insert(*id, durable.commit(txn, true, *stamp).is_ok());
+                None
             }
         };
         let ownership =
@@ -498,15 +462,11 @@ impl Simulation {
                 Effect::Durable(call, group, request) => {
                     self.groups[group.0 as usize].proposals.push(Entry::Request { boot, call, request })
                 }
-                Effect::Prepared(id, txn) if self.groups[0].leader == Some(index) => {
-                    self.groups[0].proposals.push(Entry::Txn { boot, id, txn })
-                }
                 Effect::Commit(call, request) => {
                     self.input(index, Input::Durable(call, echo(&request)));
                     self.commits.push(request);
                 }
                 Effect::Scripts(round) => self.members[index].rounds.push_back(round),
-                Effect::Warn(text) => self.warnings.push(text),
                 Effect::Resign(group) => self.hand_over(group.0 as usize),
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {
                     let state = &mut self.groups[group as usize];

@@ -181,10 +181,10 @@ fn leader() -> Server {
     server.take_effects(&mut effects);
     for effect in effects {
         if let Effect::Durable(call, ..) = effect {
-            server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+            server.step(&Fixed, Input::Durable(call, DurableResult::Step(StepResult::LeaderNumber(1))));
         }
     }
-    let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+    let ownership = Ownership { leader_number: 1, ..Ownership::default() };
     server.step(&Fixed, Input::Ownership(GroupId(0), Box::new(ownership)));
     server
 }

@@ -179,7 +179,7 @@ fn of_event(group: GroupId, event: cache::Event) -> Option<Input> {
         cache::Event::Ready(keys) => Input::DurableReady(group, keys),
         cache::Event::ChangeCount(count) => Input::ChangeCount(group, count),
         cache::Event::Installed if group == FIRST_GROUP => Input::DurableInstalled,
-        // Only a follower installs a snapshot, and its clients use the owner.
+        // Only a follower installs a snapshot, and its clients use the leader.
         cache::Event::Installed => return None,
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),

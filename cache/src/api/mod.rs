@@ -1,4 +1,4 @@
-//! The Redis server that clients talk to. It passes their commands to the log, or to a group's owner.
+//! The Redis server that clients talk to. It passes their commands to the log, or to a group's leader.
 //!
 //! | path | contents |
 //! |---|---|

@@ -5,12 +5,12 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `owner/` | one group's state for one term: subscriptions, queued scripts and forwarded requests |
-//! | `router/` | routing to each group's owner: a call on this member, or a link to another |
+//! | `local/` | one group's state for one term: subscriptions, queued scripts and forwarded requests |
+//! | `router/` | routing to each group's leader: a call on this member, or a link to another |
 //! | `transfer/` | the start of a term, its planned end, and slot migration |
 //!
 //! Each directory uses only those above it. `api/server/` drives them all.
 
-pub(crate) mod owner;
+pub(crate) mod local;
 pub(crate) mod router;
 pub(crate) mod transfer;

@@ -1,4 +1,4 @@
-//! The wire forms of the durable requests that a member forwards to a data group's owner, and of their results.
+//! The wire forms of the durable requests that a member forwards to a data group's leader, and of their results.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};

@@ -16,12 +16,12 @@ use crate::{Batch, End, ReadyKey, Replies, Watch};
 
 #[test]
 fn messages_have_the_released_bytes() {
-    let samples = [to_owner(), to_clients(), forwarded_requests(), forwarded_results()].concat();
+    let samples = [to_leader(), to_clients(), forwarded_requests(), forwarded_results()].concat();
     let lines = String::from_iter(samples.into_iter().map(|bytes| format!("{:x}\n", Bytes::from(bytes))));
     assert!(lines == include_str!("golden.hex"), "the messages are now:\n{lines}");
 }
 
-fn to_owner() -> Vec<Vec<u8>> {
+fn to_leader() -> Vec<Vec<u8>> {
     let context = Context {
         is_cluster: true,
         has_sources: true,
@@ -42,16 +42,16 @@ fn to_owner() -> Vec<Vec<u8>> {
         layout_version: 5,
     };
     let messages = [
-        ToOwner::Job(job),
-        ToOwner::Cancel(1),
-        ToOwner::Interest(Interest { kind: Kind::Pattern.into(), name: "news.*".into(), count: 3 }),
-        ToOwner::ConfigUpdate(config_update()),
-        ToOwner::Successor(true),
-        ToOwner::Follow(true),
-        ToOwner::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
-        ToOwner::AwaitKeys(true),
+        ToLeader::Job(job),
+        ToLeader::Cancel(1),
+        ToLeader::Interest(Interest { kind: Kind::Pattern.into(), name: "news.*".into(), count: 3 }),
+        ToLeader::ConfigUpdate(config_update()),
+        ToLeader::Successor(true),
+        ToLeader::Follow(true),
+        ToLeader::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
+        ToLeader::AwaitKeys(true),
     ];
-    messages.map(encode_to_owner).into()
+    messages.map(encode_to_leader).into()
 }
 
 fn to_clients() -> Vec<Vec<u8>> {
@@ -84,7 +84,7 @@ fn to_clients() -> Vec<Vec<u8>> {
     let messages = [
         ToClients::Reply(reply),
         ToClients::Publication(Publication { sharded: true, channel: "news".into(), payload: "text".into() }),
-        ToClients::Boundary(Boundary { kind: BoundaryKind::End.into(), owner_number: 1, change_count: 2 }),
+        ToClients::Boundary(Boundary { kind: BoundaryKind::End.into(), leader_number: 1, change_count: 2 }),
         ToClients::ConfigUpdate(config_update()),
         ToClients::HandOver(()),
         ToClients::Changes(Changes { keys: vec!["key".into()], all: true, by: Some(2) }),
@@ -108,7 +108,7 @@ fn forwarded_requests() -> Vec<Vec<u8>> {
         DurableRequest::Step(Step::DeleteOrphans(2)),
         DurableRequest::Txn(Box::new(prepare)),
     ];
-    requests.map(|request| encode_to_owner(ToOwner::Request(Request::new(1, request)))).into()
+    requests.map(|request| encode_to_leader(ToLeader::Request(Request::new(1, request)))).into()
 }
 
 fn forwarded_results() -> Vec<Vec<u8>> {
@@ -148,10 +148,10 @@ fn config_update() -> ConfigUpdate {
     ConfigUpdate { version: 1, name: "timeout".into(), value: "2".into() }
 }
 
-fn encode_to_owner(message: ToOwner) -> Vec<u8> {
-    Envelope { to_owner: Some(message), to_clients: None }.encode_to_vec()
+fn encode_to_leader(message: ToLeader) -> Vec<u8> {
+    Envelope { to_leader: Some(message), to_clients: None }.encode_to_vec()
 }
 
 fn encode_to_clients(message: ToClients) -> Vec<u8> {
-    Envelope { to_owner: None, to_clients: Some(message) }.encode_to_vec()
+    Envelope { to_leader: None, to_clients: Some(message) }.encode_to_vec()
 }

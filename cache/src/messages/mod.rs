@@ -33,7 +33,7 @@ pub use self::txn_calls::TxnCall;
 #[cfg(feature = "testing")]
 pub use self::txn_calls::TxnResult;
 pub(crate) use self::wire::{
-    Action, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job, Reply, Status, ToClients, ToOwner,
+    Action, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job, Reply, Status, ToClients, ToLeader,
     for_each_command,
 };
 pub(crate) use crate::model::publication::Publication;
@@ -47,7 +47,7 @@ pub(crate) const TICK: Nanos = Nanos::from_millis(100);
 pub(crate) const OUTPUT_PAUSE_BYTES: usize = 64 << 10;
 /// The silence after which the other end of a link is presumed unreachable.
 pub(crate) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
-/// The silence after which a link times out, and the owner frees what it keeps for the member.
+/// The silence after which a link times out, and the leader frees what it keeps for the member.
 pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
-/// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the owner.
+/// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the leader.
 pub(crate) const LINK_BYTES_MAX: usize = 4 << 20;

@@ -33,13 +33,13 @@ pub(crate) struct Interest {
     pub(crate) count: u32,
 }
 
-/// A marker among an owner's publications, by which a member detects whether it has missed any.
+/// A marker among a leader's publications, by which a member detects whether it has missed any.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Boundary {
     #[prost(enumeration = "BoundaryKind", tag = "1")]
     pub(crate) kind: i32,
     #[prost(uint64, tag = "2")]
-    pub(crate) owner_number: u64,
+    pub(crate) leader_number: u64,
     /// In a data group, the keyspace's count of changes at this boundary. If it differs between an end and the next
     /// start, keyspace notifications are missing.
     #[prost(uint64, tag = "3")]
@@ -50,13 +50,13 @@ pub(crate) struct Boundary {
 pub(crate) enum BoundaryKind {
     /// Publications may be missing here.
     Gap = 0,
-    /// All publications of this owner follow.
+    /// All publications of this leader follow.
     Start = 1,
     /// Only the publications from now on follow, because the member has registered too late for the others.
     LateStart = 2,
-    /// This owner publishes nothing more.
+    /// This leader publishes nothing more.
     End = 3,
-    /// The publications that follow may repeat some of the previous owner.
+    /// The publications that follow may repeat some of the previous leader.
     Repeat = 4,
 }
 

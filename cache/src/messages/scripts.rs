@@ -1,6 +1,6 @@
-//! The messages about Lua scripts between the member that has the client and the owner, which runs the scripts.
+//! The messages about Lua scripts between the member that has the client and the leader, which runs the scripts.
 //!
-//! The client's member sends a job with a `Context`. The owner runs the waiting jobs together on another thread, as one
+//! The client's member sends a job with a `Context`. The leader runs the waiting jobs together on another thread, as one
 //! round. Each job's reply carries a `Report`. A `ScriptNotification` goes to all members, outside any job.
 //!
 //! A job's writes go through the log. The same log entry stores a receipt, a hidden key with the job's reply. A
@@ -13,9 +13,9 @@ use crate::Command;
 use crate::model::acl::{Denial, PackedRules};
 use crate::model::error::printable;
 
-/// What the owner must know about the client of a job with scripts.
+/// What the leader must know about the client of a job with scripts.
 ///
-/// The client's member leaves `rejected`, `rejection` and `runs_alone` unset. The owner sets them in its own copy
+/// The client's member leaves `rejected`, `rejection` and `runs_alone` unset. The leader sets them in its own copy
 /// before it runs the job again. They never travel back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Context {
@@ -25,7 +25,7 @@ pub(crate) struct Context {
     /// Whether the client uses the port for Redis Cluster. Scripts then follow the rules of that mode.
     #[prost(bool, tag = "2")]
     pub(crate) is_cluster: bool,
-    /// Whether `sources` is filled in. The first attempt leaves it empty, and the owner requests them if it is missing
+    /// Whether `sources` is filled in. The first attempt leaves it empty, and the leader requests them if it is missing
     /// a script.
     #[prost(bool, tag = "3")]
     pub(crate) has_sources: bool,
@@ -41,8 +41,8 @@ pub(crate) struct Context {
     #[prost(uint64, tag = "6")]
     pub(crate) serial: u64,
     /// The time of the first attempt in Unix milliseconds, if an earlier attempt may have committed or may still do so.
-    /// The owner then stores a receipt even if the job writes nothing, which fences that attempt. If the time is so old
-    /// that a receipt may have expired, the owner responds that the outcome is unknown.
+    /// The leader then stores a receipt even if the job writes nothing, which fences that attempt. If the time is so old
+    /// that a receipt may have expired, the leader responds that the outcome is unknown.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) in_doubt_since_ms: Option<u64>,
     /// The index in the batch of a command that was killed or exceeded a limit. When the job runs again, that command
@@ -55,22 +55,22 @@ pub(crate) struct Context {
     /// Whether the client's member has a `MONITOR` client, and so needs `Report::monitored`.
     #[prost(bool, tag = "10")]
     pub(crate) is_monitored: bool,
-    /// Whether `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
+    /// Whether `CLIENT PAUSE WRITE` is active. Only the leader knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     pub(crate) is_paused: bool,
-    /// Whether the job must have a round of its own. The owner sets this when the log rejects a round of several jobs,
+    /// Whether the job must have a round of its own. The leader sets this when the log rejects a round of several jobs,
     /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]
     pub(crate) runs_alone: bool,
-    /// Whether the owner built the job from a transaction across stores or groups.
+    /// Whether the leader built the job from a transaction across stores or groups.
     #[prost(bool, tag = "14")]
     pub(crate) is_transaction: bool,
 }
 
-/// An owner's broadcast to all members. The default means that no script is busy.
+/// A leader's broadcast to all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ScriptNotification {
-    /// The `BUSY` error that members return for other commands while a script runs too long. The owner repeats the
+    /// The `BUSY` error that members return for other commands while a script runs too long. The leader repeats the
     /// notification every 100 ms, and a member drops it after a second of silence.
     #[prost(string, optional, tag = "1")]
     pub(crate) busy: Option<String>,

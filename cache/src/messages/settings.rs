@@ -34,7 +34,7 @@ pub struct Settings {
     pub tracking_table_max_keys: u64,
     /// The limits of the tables that all clients share.
     pub capacities: Capacities,
-    /// The largest request. For a script, the value of the owner counts.
+    /// The largest request. For a script, the value of the leader counts.
     pub request_limit: RequestLimit,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,

@@ -187,7 +187,7 @@ pub enum DurableRequest {
     Versions(u8, Vec<Bytes>),
     /// Read this member's stats.
     Stats,
-    /// Log one step of a slot move, or of the start of a new owner.
+    /// Log one step of a slot move, or of the start of a new leader.
     Step(Step),
     /// Wait until this member has applied all that is committed, then respond with [`StepResult::Done`].
     CatchUp,
@@ -238,7 +238,7 @@ pub enum DurableResult {
     Step(StepResult),
     /// The response to `Txn`.
     Txn(Box<TxnResult>),
-    /// The request had no effect, because its data group is between two owners. Retry it at the next one.
+    /// The request had no effect, because its data group is between two leaders. Retry it at the next one.
     NotRun,
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Rejected(String),
@@ -342,11 +342,11 @@ pub struct Counters {
     pub input_bytes: u64,
     /// Bytes for clients that the shell has taken.
     pub output_bytes: u64,
-    /// Batches sent to an owner on another member.
+    /// Batches sent to a leader on another member.
     pub forwarded: u64,
     /// Invalidation messages sent to tracking clients.
     pub invalidations: u64,
-    /// Commands rejected after timing out waiting for an owner.
+    /// Commands rejected after timing out waiting for a leader.
     pub unavailable: u64,
     /// Connections closed because the outcome of a command was unknown.
     pub unknown_outcomes: u64,

@@ -1,6 +1,6 @@
 //! The names of changed keys, for client-side caches.
 //!
-//! The owner of a data group sends `Changes` to the members that have clients with `CLIENT TRACKING`. The protocol is in
+//! The leader of a data group sends `Changes` to the members that have clients with `CLIENT TRACKING`. The protocol is in
 //! `api/clients/tracking/`.
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
-//! The calls of a transaction's coordinator to a data group, in a form that can travel to the group's owner.
+//! The calls of a transaction's coordinator to a data group, in a form that can travel to the group's leader.
 //!
 //! The coordinator of `triune_txn::global` makes ordinary calls to the member, but its member may have no replica of the
-//! group. So each becomes a [`TxnCall`], and a call again at the owner. The response takes the way back as a
+//! group. So each becomes a [`TxnCall`], and a call again at the leader. The response takes the way back as a
 //! [`TxnResult`].
 
 use prost::{Message, Oneof};
@@ -201,7 +201,7 @@ impl From<RequestError> for WireError {
     fn from(error: RequestError) -> Self {
         use RequestError::{Ended, NeverProposed, NoLeader, NotHosted, NotLeader, Stopped};
 
-        // These describe the owner's member, and not the coordinator's, which can retry at the next owner.
+        // These describe the leader's member, and not the coordinator's, which can retry at the next leader.
         let error = match error {
             NoLeader | NotLeader | NotHosted(_) | NeverProposed | Stopped => RetryReason::NoLeader.into(),
             Ended => RequestError::Unknown,
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_owner_does_not_look_like_that_of_the_coordinator() {
+    fn the_end_of_the_leader_does_not_look_like_that_of_the_coordinator() {
         assert_eq!(forwarded(Err(RequestError::Stopped)), Err(RetryReason::NoLeader.into()));
         assert_eq!(forwarded(Err(RequestError::Ended)), Err(RequestError::Unknown));
     }

@@ -1,6 +1,6 @@
-//! The messages between the member that has a client's connection and a group's owner.
+//! The messages between the member that has a client's connection and a group's leader.
 //!
-//! A member sends the owner a `Job` for scripts and pub/sub, and gets a `Reply` with the same call number.
+//! A member sends the leader a `Job` for scripts and pub/sub, and gets a `Reply` with the same call number.
 //!
 //! The messages are protobuf on a link. They are plain values when both ends are on the same member.
 
@@ -20,15 +20,15 @@ use crate::{Batch, Command, Parser, Stats};
 /// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45")]
-    pub(crate) to_owner: Option<ToOwner>,
+    #[prost(oneof = "ToLeader", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45")]
+    pub(crate) to_leader: Option<ToLeader>,
     #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 37, 39, 40, 46, 47, 48, 49")]
     pub(crate) to_clients: Option<ToClients>,
 }
 
-/// A message from a member to an owner.
+/// A message from a member to a leader.
 #[derive(Clone, PartialEq, Oneof)]
-pub(crate) enum ToOwner {
+pub(crate) enum ToLeader {
     /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
@@ -57,7 +57,7 @@ pub(crate) enum ToOwner {
     AwaitKeys(bool),
 }
 
-/// A message from an owner to a member.
+/// A message from a leader to a member.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ToClients {
     #[prost(message, tag = "8")]
@@ -84,12 +84,12 @@ pub(crate) enum ToClients {
     /// A transaction has released keys, for which requests may wait.
     #[prost(message, tag = "48")]
     Released(()),
-    /// The newest layout that the owner's member knows.
+    /// The newest layout that the leader's member knows.
     #[prost(message, tag = "49")]
     Layout(Layout),
 }
 
-/// A request to an owner, with all that the owner needs to know about the connection.
+/// A request to a leader, with all that the leader needs to know about the connection.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Job {
     /// The correlation ID, which the reply echoes.
@@ -99,7 +99,7 @@ pub(crate) struct Job {
     pub(crate) action: i32,
     #[prost(message, required, tag = "3")]
     pub(crate) batch: Batch,
-    /// Whether an earlier owner may have delivered the messages of these commands.
+    /// Whether an earlier leader may have delivered the messages of these commands.
     #[prost(bool, tag = "4")]
     pub(crate) is_resent: bool,
     /// Set if the batch has scripts. Otherwise it has only `PUBLISH` and `PUBSUB`.

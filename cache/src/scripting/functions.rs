@@ -108,7 +108,7 @@ impl Engine {
     }
 
     fn read_catalog(&mut self, session: &mut Session<'_>) -> Result {
-        // The owner of group 0 acknowledges every change, and only after its own replica has applied it.
+        // The leader of group 0 acknowledges every change, and only after its own replica has applied it.
         let request =
             DurableRequest::Catalog { known: self.catalog.version, linearizable: session.group != FIRST_GROUP };
         let (version, encoded) = match session.host.durable(FIRST_GROUP, request) {

@@ -1,17 +1,17 @@
 //! Scripts and functions in the server.
 //!
 //! ```text
-//! API ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ log ─▶ replies
+//! API ─ job ─▶ leader ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ leader ─▶ log ─▶ replies
 //!                                         (a speculation on the replica's keyspace)
 //! ```
 //!
-//! A batch with a script goes to the group's owner. Lua cannot pause, so the owner passes the waiting batches
+//! A batch with a script goes to the group's leader. Lua cannot pause, so the leader passes the waiting batches
 //! to another thread as one round, and stays free to handle `BUSY` and `SCRIPT KILL`.
 //!
-//! 1. An owner has one round at a time, and starts one only after the last has committed or failed.
+//! 1. A leader has one round at a time, and starts one only after the last has committed or failed.
 //! 2. A round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
 //! 3. The commit stores a receipt with the reply of each job that has written. A job that is resent after a change of
-//!    owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
+//!    leader finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
 //! 4. No script runs in a member's turn, or delays entries without a part for the cache.
 //! 5. A round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
 //!
@@ -24,7 +24,7 @@
 //! | `functions.rs` | the `FUNCTION` command |
 //! | `runtime/` | Lua with its sandbox and libraries (feature `lua`) |
 //!
-//! `leader/owner/scripts.rs` schedules the rounds, and `store/durable/read_set.rs` validates their commits.
+//! `leader/local/scripts.rs` schedules the rounds, and `store/durable/read_set.rs` validates their commits.
 
 mod draft;
 mod functions;
@@ -61,7 +61,7 @@ pub trait ScriptHost: Clock {
     fn log(&mut self, level: u8, line: &str);
 }
 
-/// What an owner keeps from one round to the next.
+/// What a leader keeps from one round to the next.
 #[derive(Debug)]
 pub(crate) struct Engine {
     pub(crate) runtime: Runtime,

@@ -1,10 +1,10 @@
 //! Deduplicates retries of jobs with receipts, and bounds their memory.
 //!
 //! A receipt is a hidden key, one per connection, that commits with a job's writes and holds its sequence number and
-//! reply. If the job is resent after a failover, the new owner returns that reply and runs nothing.
+//! reply. If the job is resent after a failover, the new leader returns that reply and runs nothing.
 //!
 //! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It is always written, but may
-//! omit the reply. The client's connection is then closed if the owner changes before the reply has arrived.
+//! omit the reply. The client's connection is then closed if the leader changes before the reply has arrived.
 
 use std::collections::BTreeMap;
 use std::mem;

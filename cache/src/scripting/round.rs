@@ -1,7 +1,7 @@
 //! Runs the jobs of a round sequentially, off the server's thread.
 //!
-//! The owner batches waiting script jobs into a [`Round`]. It runs speculatively on the replica's keyspace, and the
-//! owner then logs its writes, together with receipts that deduplicate retries.
+//! The leader batches waiting script jobs into a [`Round`]. It runs speculatively on the replica's keyspace, and the
+//! leader then logs its writes, together with receipts that deduplicate retries.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -52,11 +52,11 @@ impl Round {
     /// The stack that [`Self::run`] may need.
     pub const STACK_BYTES: usize = 32 << 20;
 
-    /// Retries the round until it produces a commit, or a failure that the owner must handle.
+    /// Retries the round until it produces a commit, or a failure that the leader must handle.
     pub(crate) fn run_tasks(&mut self, host: &mut dyn ScriptHost) {
         let mut jobs_max = usize::MAX;
         loop {
-            // The owner is gone, and borrowing the keyspace would only disturb its successor.
+            // The leader is gone, and borrowing the keyspace would only disturb its successor.
             if self.control.is_stopped() {
                 self.workspace.failure = Some(Failure::NoLoan);
                 return;
@@ -193,7 +193,7 @@ impl Engine {
         self.run_batch(session, context)
     }
 
-    /// Returns false if script sources that an earlier owner knew should be requested from the client's member.
+    /// Returns false if script sources that an earlier leader knew should be requested from the client's member.
     fn has_sources(&mut self, batch: &Batch, context: &Context) -> bool {
         for source in &context.sources {
             let _answered_as_unknown = self.runtime.add_script(source);

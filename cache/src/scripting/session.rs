@@ -38,7 +38,7 @@ pub(super) struct Session<'a> {
     script: Script,
     origin: CallOrigin,
 
-    /// The messages that the job's scripts have published. The owner delivers them together with the reply.
+    /// The messages that the job's scripts have published. The leader delivers them together with the reply.
     pub(super) publications: Vec<Publication>,
     published_bytes: usize,
     pub(super) reporter: Reporter,

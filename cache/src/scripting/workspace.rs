@@ -17,7 +17,7 @@ use crate::{Batch, Call, Command, DATABASES, Loan, Protocol, Watch, Writer};
 #[derive(Debug)]
 pub(crate) struct Workspace {
     group: GroupId,
-    /// The owner's slots, or `None` for all. While slots move, the replica may have others, and rejects the commit.
+    /// The leader's slots, or `None` for all. While slots move, the replica may have others, and rejects the commit.
     slots: Option<SlotSet>,
     slots_digest: u64,
     limit: RequestLimit,

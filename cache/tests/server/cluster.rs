@@ -87,7 +87,7 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
-        let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+        let ownership = Ownership { leader_number: 1, ..Ownership::default() };
         server.step(&clock, Input::Ownership(FIRST_GROUP, Box::new(ownership)));
         Self {
             server,
@@ -298,9 +298,9 @@ impl Cluster {
                 Effect::Lease(_) => self.nodes[index].lease_requests += 1,
                 // Every owner counts as the first. `slots/` tests how one owner follows another.
                 Effect::Durable(call, _, DurableRequest::InTerm(_, request))
-                    if matches!(*request, DurableRequest::Step(Step::RegisterOwner(_))) =>
+                    if matches!(*request, DurableRequest::Step(Step::RegisterLeader(_))) =>
                 {
-                    self.step(index, Input::Durable(call, DurableResult::Step(StepResult::OwnerNumber(1))));
+                    self.step(index, Input::Durable(call, DurableResult::Step(StepResult::LeaderNumber(1))));
                 }
                 effect => self.effects.push((index, effect)),
             }

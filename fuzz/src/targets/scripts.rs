@@ -59,7 +59,7 @@ fn start() -> Server {
     for input in [Input::Leader(GroupId(0), Some(NodeId::default()), 1), Input::Begin(GroupId(0), 1), Input::Wake] {
         server.step(&Host, input);
     }
-    let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+    let ownership = Ownership { leader_number: 1, ..Ownership::default() };
     server.step(&Host, Input::Ownership(GroupId(0), Box::new(ownership)));
     server
 }
@@ -101,7 +101,7 @@ impl ScriptHost for Host {
     fn durable(&mut self, _: GroupId, request: DurableRequest) -> DurableResult {
         match request {
             // The leader's registration.
-            DurableRequest::InTerm(..) => DurableResult::Step(StepResult::OwnerNumber(1)),
+            DurableRequest::InTerm(..) => DurableResult::Step(StepResult::LeaderNumber(1)),
             DurableRequest::AcquireLoan(_) => DurableResult::Loan(Durable::default().lend(1)),
             DurableRequest::Catalog { .. } => DurableResult::Catalog(0, Some(Default::default())),
             DurableRequest::Read(batch) => {

@@ -44,7 +44,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let replica = &mut replicas[group.0 as usize];
             logs[group.0 as usize].push(step.clone().into_bytes());
             let result = replica.step(step.clone(), STAMP, ReplyPolicy::Collect);
-            if let (GroupId(0), Step::RegisterOwner(_)) = (group, step) {
+            if let (GroupId(0), Step::RegisterLeader(_)) = (group, step) {
                 replica.apply(&Batch { commands: FILL.into(), ..Batch::default() }, STAMP, ReplyPolicy::Discard);
                 let spread = Step::SetGoal(SlotMap::default().spread(&GROUPS));
                 logs[0].push(spread.clone().into_bytes());

@@ -43,7 +43,7 @@ fn run_pipeline(c: &mut Cluster, n: usize, input: &str) -> (String, u64) {
     // The server only needs to know of some leader. Its requests go to member `n`, whatever that member's role is.
     let node = c.nodes[n].id;
     let mut server = Server::new(Settings { node, ..Settings::default() }, &Now(c.now));
-    let ownership = Ownership { owner_number: 1, ..Ownership::default() };
+    let ownership = Ownership { leader_number: 1, ..Ownership::default() };
     server.step(&Now(c.now), Input::Ownership(FIRST_GROUP, Box::new(ownership)));
     server.step(&Now(c.now), Input::Leader(FIRST_GROUP, Some(node), 1));
     let conn = server.connect(Client::default());

@@ -2,7 +2,7 @@
 //!
 //! `dispatch` calls `authorize` before each attempt at a command.
 //!
-//! 1. Permissions are checked first, on the member that holds the connection. The owner and the log trust that member.
+//! 1. Permissions are checked first, on the member that holds the connection. The leader and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps a copy of its user, and looks the user up again only when the user table changes.
 //! 4. After the client's token has expired, its login ends [at the next pause](Expiry::is_due). A command that has
@@ -19,8 +19,8 @@ use super::commands::Violation;
 use super::connection::Connection;
 use super::login::{Expiry, Login};
 use super::progress::{AccessDenied, CommandKind, Progress, Stop};
-use crate::leader::owner::Effect;
-use crate::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
+use crate::leader::local::Effect;
+use crate::messages::{Denied, Flow, ToLeader, UserRequest, UserResult};
 use crate::model::acl::{Denial, Password, User, Users};
 use crate::model::error::printable;
 use crate::{Command, Flags, Parser};
@@ -279,7 +279,7 @@ impl Clients {
         // The client is blocked in a command that it may no longer run. This causes another attempt, which is denied.
         // An attempt in flight may still pop an element, which must not be lost, so it is allowed to complete first.
         match conn.progress {
-            Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
+            Progress::AtLeader(sent) => self.router.send_to_leader(conn.pending.group, ToLeader::Cancel(sent.call)),
             Progress::AwaitsElement(_) => self.retry_call(conn),
             _ => conn.pending.signal(),
         }

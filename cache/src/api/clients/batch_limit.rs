@@ -15,7 +15,7 @@ use crate::store::durable::SHORT_PIPELINE_COMMANDS;
 pub(super) struct BatchLimit(usize);
 
 impl BatchLimit {
-    /// The lowest limit. Jobs for an owner always have it.
+    /// The lowest limit. Jobs for a leader always have it.
     pub(super) const SHORT: Self = Self(SHORT_PIPELINE_COMMANDS);
     /// The highest limit, with which a connection starts.
     pub(super) const LONG: Self = Self(8_192);

@@ -1,11 +1,11 @@
-//! Commands that have to wait: for the owner, for the log, or for a leader to exist.
+//! Commands that have to wait: for the leader, for the log, or for a leader to exist.
 //!
 //! A call is one numbered wait of a connection. A command that has waited too long is overdue, and is rejected. An
 //! optional command, like `INFO`, replies without the result instead.
 //!
 //! A command stays in the connection's input until it has its reply. Its handler starts a call and returns
 //! [`Stop::Wait`]. When the call ends, the command is dispatched again and finds the result in [`PendingCommand`]. A
-//! change of owner just drops the call, so the same mechanism runs the command again or redirects it.
+//! change of leader just drops the call, so the same mechanism runs the command again or redirects it.
 //!
 //! 1. A connection has at most one call.
 //! 2. An error means that the command has not run. If a write may have run, the connection is closed instead.
@@ -27,13 +27,13 @@ use crate::Batch;
 use crate::leader::router::unavailable;
 use crate::messages::{
     Action, ClientKind, ConnectionId, DurableRequest, FIRST_GROUP, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK,
-    ToOwner,
+    ToLeader,
 };
 use crate::model::error::{ErrorCode, LOADING};
 
 impl Clients {
-    /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
-    pub(super) fn call_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
+    /// Returns the leader's reply, or sends the job and returns [`Stop::Wait`].
+    pub(super) fn call_leader(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
         if let Some(reply) = conn.pending.reply(Route::PubSub) {
             return accepted(reply);
         }
@@ -41,8 +41,9 @@ impl Clients {
         self.require_link_capacity(conn, &batch)?;
 
         let writes = action == Action::Write;
-        let call = self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes, bytes: batch.request_bytes() }));
-        if self.router.by_group[conn.pending.group].owner.is_none() {
+        let call =
+            self.start_call(conn, |call| Progress::AtLeader(Sent { call, writes, bytes: batch.request_bytes() }));
+        if self.router.by_group[conn.pending.group].local_leader.is_none() {
             self.counters.forwarded += 1;
         }
 
@@ -54,16 +55,16 @@ impl Clients {
             layout_version: self.router.layout.version,
             ..Job::default()
         };
-        self.router.send_to_owner(conn.pending.group, ToOwner::Job(job));
+        self.router.send_to_leader(conn.pending.group, ToLeader::Job(job));
         Err(Stop::Wait)
     }
 
-    /// Like [`Self::call_owner`], for a batch of `PUBLISH` and `PUBSUB`.
+    /// Like [`Self::call_leader`], for a batch of `PUBLISH` and `PUBSUB`.
     pub(super) fn call_pubsub(&mut self, conn: &mut Connection, batch: Batch, publishes: bool) -> Result<Reply, Stop> {
-        self.call_owner(conn, if publishes { Action::Write } else { Action::Read }, batch)
+        self.call_leader(conn, if publishes { Action::Write } else { Action::Read }, batch)
     }
 
-    /// Like [`Self::call_owner`], for a request to the log.
+    /// Like [`Self::call_leader`], for a request to the log.
     pub(super) fn call_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
         let may_share = mem::take(&mut conn.pending.may_share);
         if let Some(reply) = conn.pending.reply(Route::Log) {
@@ -148,20 +149,20 @@ impl Clients {
         Ok(replies)
     }
 
-    /// Like [`Self::reach_owners`], but an owner that cannot be reached is not an error: this member sends its whole
+    /// Like [`Self::reach_leaders`], but a leader that cannot be reached is not an error: this member sends its whole
     /// state when it next connects to one.
-    pub(super) fn await_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        match self.reach_owners(conn) {
+    pub(super) fn await_leaders(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        match self.reach_leaders(conn) {
             Err(Stop::Wait) => Err(Stop::Wait),
             _ => Ok(()),
         }
     }
 
-    /// Withholds the connection's output until each owner has this member's earlier messages, such as a new subscription.
-    pub(super) fn reach_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+    /// Withholds the connection's output until each leader has this member's earlier messages, such as a new subscription.
+    pub(super) fn reach_leaders(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         conn.pending.withholds_output = true;
         let barrier =
-            |clients: &mut Self, conn: &mut Connection| clients.call_owner(conn, Action::Barrier, Batch::default());
+            |clients: &mut Self, conn: &mut Connection| clients.call_leader(conn, Action::Barrier, Batch::default());
         self.call_each(conn, Route::PubSub, Vec::from_iter(self.followed_groups()), barrier)?;
         Ok(())
     }
@@ -201,7 +202,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Delays a large batch while the link to the owner is backlogged.
+    /// Delays a large batch while the link to the leader is backlogged.
     pub(super) fn require_link_capacity(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
         if batch.commands.len() > BATCH_BYTES_MAX && self.router.is_uplink_full(conn.pending.group) {
             self.start_call(conn, Progress::AwaitsLink);
@@ -253,9 +254,9 @@ impl Clients {
             conn.pending.kind = CommandKind::Single;
             self.reply_to_pipeline(conn, pipeline, &reply);
         } else {
-            // Scripts run at the owner, but their route is that of keys.
+            // Scripts run at the leader, but their route is that of keys.
             let had_scripts = conn.pending.script.take().is_some();
-            let route = if matches!(ended, Progress::AtOwner(_)) && !had_scripts { Route::PubSub } else { Route::Log };
+            let route = if matches!(ended, Progress::AtLeader(_)) && !had_scripts { Route::PubSub } else { Route::Log };
             conn.pending.gathered.replies.push((route, conn.pending.selected(route), reply));
         }
     }
@@ -289,18 +290,18 @@ impl Clients {
         });
     }
 
-    /// Retries the jobs at the group's owner, which will never respond.
+    /// Retries the jobs at the group's leader, which will never respond.
     pub(crate) fn retry_jobs(&mut self, group: GroupId) {
         self.for_each_call(|clients, conn| {
-            if let Progress::AtOwner(sent) = conn.progress
+            if let Progress::AtLeader(sent) = conn.progress
                 && conn.pending.group == group
             {
                 // The write may have run, so it can no longer be rejected. A script's retry finds its receipt, and `PUBLISH`
                 // runs again.
                 if sent.writes {
                     conn.pending.in_doubt = true;
-                    // The reply to a job that has published precedes the owner's `End`.
-                    conn.pending.may_have_published |= !clients.ended_owners.contains_key(&group);
+                    // The reply to a job that has published precedes the leader's `End`.
+                    conn.pending.may_have_published |= !clients.ended_leaders.contains_key(&group);
                     conn.pending.overdue = false;
                 }
                 clients.retry_call(conn);
@@ -308,10 +309,10 @@ impl Clients {
         });
     }
 
-    /// Closes the connections that may have lost a reply or a message, because the owner has closed the link.
+    /// Closes the connections that may have lost a reply or a message, because the leader has closed the link.
     pub(crate) fn on_link_closed(&mut self, group: GroupId) {
         self.for_each_call(|clients, conn| {
-            if matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && conn.pending.group == group {
+            if matches!(conn.progress, Progress::AtLeader(sent) if sent.writes) && conn.pending.group == group {
                 clients.close_in_doubt(conn);
             }
         });
@@ -329,7 +330,7 @@ impl Clients {
     /// Cancels the connection's call and notifies its receiver.
     pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
         match self.end_call(conn) {
-            Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
+            Progress::AtLeader(sent) => self.router.send_to_leader(conn.pending.group, ToLeader::Cancel(sent.call)),
             Progress::InLog(Sent { call, .. }) | Progress::AwaitsUsers(call) => {
                 self.group_commit.cancel(&mut self.router, call);
                 self.router.cancel(call);
@@ -382,7 +383,7 @@ impl Clients {
         let PendingCommand { waiting_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
         // One tick is added, because the next check would be too late.
         let waited = self.router.time.now.since(since).after(TICK);
-        let silence = self.router.owner_silence(conn.pending.group).min(waited);
+        let silence = self.router.leader_silence(conn.pending.group).min(waited);
         let limit = if optional { OPTIONAL_WAIT } else { wait_limit(conn) };
         let overdue = waited > limit;
         // A blocking command has no time limit, but ends when its element could no longer reach this member.
@@ -396,20 +397,20 @@ impl Clients {
                 return self.close_in_doubt(conn);
             }
             Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => must_unblock || (overdue && !in_doubt),
-            Progress::AtOwner(sent) if silence > DOUBT_WAIT && sent.writes => return self.close_in_doubt(conn),
-            Progress::AtOwner(sent) if overdue && !in_doubt => {
-                // Only the owner knows whether the job has run. If it has not, the response is `NotRun`.
+            Progress::AtLeader(sent) if silence > DOUBT_WAIT && sent.writes => return self.close_in_doubt(conn),
+            Progress::AtLeader(sent) if overdue && !in_doubt => {
+                // Only the leader knows whether the job has run. If it has not, the response is `NotRun`.
                 if !conn.pending.overdue {
                     conn.pending.overdue = true;
-                    self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call));
+                    self.router.send_to_leader(conn.pending.group, ToLeader::Cancel(sent.call));
                 }
-                // A read has no effect, so it can be rejected without waiting for an unresponsive owner.
+                // A read has no effect, so it can be rejected without waiting for an unresponsive leader.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
             Progress::InLog(sent) if must_unblock && sent.writes => return self.close_in_doubt(conn),
             // The log has a time limit of its own.
             Progress::InLog(_) | Progress::AwaitsElement(_) => must_unblock,
-            Progress::AtOwner(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
+            Progress::AtLeader(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
         };
         if reject {
             conn.pending.overdue = true;
@@ -475,7 +476,7 @@ impl Clients {
                 conn.reply().error(&reply.bytes);
             }
         } else if reply.ends.is_empty() {
-            // The owner runs another version and does not know the command. Sending it again would never end.
+            // The leader runs another version and does not know the command. Sending it again would never end.
             return self.close_in_doubt(conn);
         } else {
             ranges.truncate(reply.ends.len());
@@ -515,7 +516,7 @@ fn wait_limit(conn: &Connection) -> Nanos {
         _ if conn.client.kind == ClientKind::TypedClient => SHORT_TIMEOUT,
         "redis-rs" if conn.client.mode == Mode::Standalone => SHORT_TIMEOUT,
         name if name.starts_with("Glide") => SHORT_TIMEOUT,
-        _ if conn.pending.script.is_some() && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,
+        _ if conn.pending.script.is_some() && matches!(conn.progress, Progress::AtLeader(_)) => SCRIPT_WAIT,
         "" => Nanos::from_millis(2500),
         _ => Nanos::from_secs(4),
     }
@@ -528,7 +529,7 @@ const SHORT_TIMEOUT: Nanos = Nanos::from_millis(200);
 const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);
 /// The timeout for an optional result.
 const OPTIONAL_WAIT: Nanos = Nanos::from_secs(1);
-/// How long a write that may have run waits for a new owner before its connection is closed.
+/// How long a write that may have run waits for a new leader before its connection is closed.
 const DOUBT_WAIT: Nanos = Nanos::from_secs(10);
 const KEY_LOCKED: &str = "TRYAGAIN A transaction across groups holds a key of this command";
 const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";

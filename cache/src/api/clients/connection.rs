@@ -169,13 +169,13 @@ impl Connection {
         if self.has_enough_input() { Flow::Pause } else { Flow::Open }
     }
 
-    /// Whether reading should pause. This slows a bulk load down to the speed of the owner, the link or the log. A
+    /// Whether reading should pause. This slows a bulk load down to the speed of the leader, the link or the log. A
     /// client that is blocked or waits for a leader is still read, because its disconnect must be noticed.
     fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         match self.progress {
             Progress::AwaitsUsers(_) => self.input.len() > ANONYMOUS_BYTES_MAX,
-            Progress::AtOwner(_) | Progress::AwaitsLink(_) | Progress::InLog(_) if !self.pending.is_blocking() => {
+            Progress::AtLeader(_) | Progress::AwaitsLink(_) | Progress::InLog(_) if !self.pending.is_blocking() => {
                 self.input.len() > READ_AHEAD_BYTES + self.pending.sent_input_bytes()
             }
             _ => false,

@@ -1,6 +1,6 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
-//! Consecutive commands with the same destination form one batch, which goes through the log or to the group's owner.
+//! Consecutive commands with the same destination form one batch, which goes through the log or to the group's leader.
 //! The connection waits, and its commands stay in the input until they have their replies. See `calls`, and
 //! `batch_limit` for the size of a batch. `transactions` makes one batch of several `MULTI` blocks, and `reordering` one
 //! of commands that are not consecutive.
@@ -173,7 +173,7 @@ impl Clients {
         self.send_pipeline(conn, route, PipelineHead { command, args, size }, input)
     }
 
-    /// Sends the command to its owner or its log, together with the following ones that have the same destination.
+    /// Sends the command to its leader or its log, together with the following ones that have the same destination.
     fn send_pipeline(
         &mut self,
         conn: &mut Connection,
@@ -236,7 +236,8 @@ impl Clients {
     /// Whether the commands behind the current one may join its batch, which goes to `group`.
     pub(super) fn may_extend_pipeline(&self, conn: &Connection, group: GroupId) -> bool {
         // On the cluster port, each command for another member's slots may need a `MOVED` of its own.
-        let needs_no_redirect = conn.client.mode == Mode::Standalone || self.router.by_group[group].owner.is_some();
+        let needs_no_redirect =
+            conn.client.mode == Mode::Standalone || self.router.by_group[group].local_leader.is_some();
         // `CLIENT REPLY` drops replies individually.
         let wants_all_replies = conn.reply_mode == ReplyMode::On;
         !conn.pending.needs_own_batch && wants_all_replies && needs_no_redirect
@@ -277,7 +278,7 @@ impl Clients {
         conn.last_command = command.name;
         self.require_allowed(conn, command, args)?;
 
-        // A command that withholds its output has run, and only waits for the owners. It must not be redirected now.
+        // A command that withholds its output has run, and only waits for the leaders. It must not be redirected now.
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
             let slot = slot_of(command, args)?;
             self.redirect(conn, slot, command.is_write())?;
@@ -322,8 +323,8 @@ impl Clients {
         // In two cases the command is forwarded instead. While a slot changes its group, members learn of that at
         // different times, and would send the client back and forth. And if an earlier attempt got no reply, only this
         // member can find out whether it has run.
-        let must_forward = self.router.layout.is_changing_owner(slot) || conn.pending.in_doubt;
-        match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
+        let must_forward = self.router.layout.is_changing_group(slot) || conn.pending.in_doubt;
+        match self.router.remote_leader(conn.pending.group).filter(|_| !must_forward) {
             Some(Node { host, port, .. }) if writes || !conn.readonly => {
                 Err(format!("MOVED {slot} {host}:{port}").into())
             }

@@ -334,7 +334,7 @@ pub(super) fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Re
     Some(Replies { bytes, splices, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
 }
 
-/// The maximum bytes of commands in a shared request, or in a job for an owner. A larger command is sent alone.
+/// The maximum bytes of commands in a shared request, or in a job for a leader. A larger command is sent alone.
 pub(crate) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The longest wait for the request ahead. It matters if a commit takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

@@ -85,7 +85,7 @@ impl Connection {
     #[inline]
     pub(super) fn buffered_bytes(&self) -> usize {
         let input = self.input_capacity + self.parser.held_bytes();
-        let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
+        let copy = if let Progress::AtLeader(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
         let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
         let output =

@@ -3,15 +3,15 @@
 //! ```text
 //!                    ┌─ connection and server commands: run here (`commands/`)
 //! client ─ dispatch ─┼─ commands on keys ─ `group_commit` ─┬─ Effect::Durable ─▶ the log
-//!                    │                                     └─ link ─▶ the owner of a data group
-//!                    ├─ scripts and `PUBLISH` ─ job ─▶ the group's owner, here or over a link
+//!                    │                                     └─ link ─▶ the leader of a data group
+//!                    ├─ scripts and `PUBLISH` ─ job ─▶ the group's leader, here or over a link
 //!                    └─ other stores or several groups ─ Effect::Commit ─▶ the application
 //! ```
 //!
-//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
-//! owner loses nothing of a connection.
+//! A connection's state stays at the member that accepted it. The leader sees only self-contained jobs, so a change of
+//! leader loses nothing of a connection.
 //!
-//! A command that cannot complete immediately makes a call to an owner, the log or the user table, and waits for it.
+//! A command that cannot complete immediately makes a call to a leader, the log or the user table, and waits for it.
 //! `Server` drives [`Clients`]. Read `progress`, `dispatch` and `calls` first.
 
 mod access;
@@ -50,11 +50,11 @@ use self::pubsub::NewGroup;
 use self::scripts::KnownScripts;
 use self::tracking::Tracking;
 use crate::Splices;
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::leader::router::Router;
 use crate::messages::{
     Boundary, Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, FIRST_GROUP, Flow, Mode, Status,
-    ToClients, ToOwner, Topic,
+    ToClients, ToLeader, Topic,
 };
 use crate::model::acl::Users;
 use crate::model::waiters::Waiters;
@@ -62,7 +62,7 @@ use crate::model::waiters::Waiters;
 /// All connections of one member.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// Routes jobs to the owners. It is a field here, so that a command reaches a local owner with a plain call.
+    /// Routes jobs to the leaders. It is a field here, so that a command reaches a local leader with a plain call.
     pub(crate) router: Router,
     pub(crate) counters: Counters,
     pub(crate) rejected_connections: u64,
@@ -83,11 +83,11 @@ pub(crate) struct Clients {
     pause: Option<Pause>,
 
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
-    /// For each group that is between two owners, the last boundary of the one whose publications have all arrived.
-    ended_owners: BTreeMap<GroupId, Boundary>,
-    /// Whether subscribers may have stayed connected through a change of owner.
+    /// For each group that is between two leaders, the last boundary of the one whose publications have all arrived.
+    ended_leaders: BTreeMap<GroupId, Boundary>,
+    /// Whether subscribers may have stayed connected through a change of leader.
     has_carried_subscribers: bool,
-    /// The groups that have become active while this member had subscribers, until their owner's first boundary.
+    /// The groups that have become active while this member had subscribers, until their leader's first boundary.
     new_groups: BTreeMap<GroupId, NewGroup>,
     /// The groups that have lost all slots while this member had subscribers, each with the call of an empty read. Its reply
     /// follows the group's last publication.
@@ -96,9 +96,9 @@ pub(crate) struct Clients {
     lost_groups: Vec<GroupId>,
     /// Whether the invalidations of all groups reached this member at the last check.
     had_contact: bool,
-    /// The last check without tracking clients. Until then an owner may have been silent because it was not probed.
+    /// The last check without tracking clients. Until then a leader may have been silent because it was not probed.
     untracked_at: Nanos,
-    /// The last owner's address, for `+switch-master`.
+    /// The last leader's address, for `+switch-master`.
     announced_master: Option<String>,
     tracking: Tracking,
     scripts: KnownScripts,
@@ -128,7 +128,7 @@ impl Clients {
             durable_waiters: Waiters::default(),
             pause: None,
             subscribers: BTreeMap::new(),
-            ended_owners: BTreeMap::new(),
+            ended_leaders: BTreeMap::new(),
             has_carried_subscribers: false,
             new_groups: BTreeMap::new(),
             draining_groups: BTreeMap::new(),
@@ -191,7 +191,7 @@ impl Clients {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = conn.input_flow();
         // Either the shell is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for the
-        // owners. An aborted connection waits for neither.
+        // leaders. An aborted connection waits for neither.
         let must_keep_output = !buffer.is_empty() || conn.pending.withholds_output;
         if conn.flow != Flow::Abort && must_keep_output {
             return open;
@@ -242,7 +242,7 @@ impl Clients {
         has_work
     }
 
-    /// Handles a message from the group's owner, whether that is local or not.
+    /// Handles a message from the group's leader, whether that is local or not.
     pub(crate) fn on_message(&mut self, group: GroupId, message: ToClients) {
         if let ToClients::Reply(reply) = &message {
             // A reply can show that slots have left the group before this member's replica does.
@@ -266,7 +266,7 @@ impl Clients {
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
             ToClients::ClientList(query) => {
                 let answer = self.serve_client_list(&query);
-                self.router.send_to_owner(group, ToOwner::ClientList(answer));
+                self.router.send_to_leader(group, ToLeader::ClientList(answer));
             }
             // The server handles these. Only a malformed one gets here.
             ToClients::Response(_)
@@ -290,10 +290,10 @@ impl Clients {
         self.config_overrides.configure_store(&mut self.router, group);
     }
 
-    /// Registers this member's subscriptions and trackers with a new owner, or over a new link.
-    pub(crate) fn register_with_owner(&mut self, group: GroupId) {
+    /// Registers this member's subscriptions and trackers with a new leader, or over a new link.
+    pub(crate) fn register_with_leader(&mut self, group: GroupId) {
         self.register_subscriptions(group);
-        // A data group's owner reports the changed and the ready keys, so some reports may have been lost with the previous
+        // A data group's leader reports the changed and the ready keys, so some reports may have been lost with the previous
         // link. Those of group 0 come from this member's replica.
         if group != FIRST_GROUP {
             self.register_trackers(group);
@@ -310,7 +310,7 @@ impl Clients {
 
     /// Drops what belongs to a group that has become inactive.
     pub(crate) fn forget_group(&mut self, group: GroupId) {
-        self.ended_owners.remove(&group);
+        self.ended_leaders.remove(&group);
         self.new_groups.remove(&group);
         self.lost_groups.retain(|lost| *lost != group);
     }
@@ -319,7 +319,7 @@ impl Clients {
         !self.durable_waiters.is_empty()
     }
 
-    /// Whether a client waits for anything that an owner sends.
+    /// Whether a client waits for anything that a leader sends.
     pub(crate) fn is_listening(&self) -> bool {
         !self.calls.is_empty() || !self.subscribers.is_empty() || self.has_trackers() || self.router.has_outstanding()
     }
@@ -355,7 +355,7 @@ impl Clients {
     /// Closes subscriptions and invalidates client-side caches while this member does not follow group 0. For a data group, it
     /// does so once when the group is lost and once when it is back, so that the other groups stay usable in between.
     ///
-    /// [`Self::check_deadline`] cancels the blocking commands. The caches are also invalidated if an owner is briefly
+    /// [`Self::check_deadline`] cancels the blocking commands. The caches are also invalidated if a leader is briefly
     /// unresponsive.
     pub(crate) fn check_following(&mut self) {
         let is_lost = |group: &GroupId| *group != FIRST_GROUP && !self.router.is_following(*group);
@@ -372,7 +372,7 @@ impl Clients {
             self.untracked_at = now;
         }
         let is_silent = now.since(self.untracked_at) >= TRACKING_SILENCE_MAX
-            && self.followed_groups().any(|group| self.router.owner_silence(group) >= TRACKING_SILENCE_MAX);
+            && self.followed_groups().any(|group| self.router.leader_silence(group) >= TRACKING_SILENCE_MAX);
         let has_contact = is_following && !is_silent;
         // Clients also drop their caches at the end. Meanwhile they may have cached values that they read through other
         // members, and this member has missed the changes of those.
@@ -473,7 +473,7 @@ const ANONYMOUS_BYTES_MAX: usize = 192 << 10;
 
 /// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
 const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
-/// How long an owner may be unresponsive before clients drop their caches.
+/// How long a leader may be unresponsive before clients drop their caches.
 const TRACKING_SILENCE_MAX: Nanos = Nanos::from_secs(3);
 /// What Sentinel clients call the master's name.
 const SENTINEL_SERVICE: &str = "triune";

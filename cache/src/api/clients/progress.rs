@@ -26,10 +26,10 @@ pub(crate) enum Progress {
     Ready,
     /// A reachable leader, or an update about slots. Nothing has been sent.
     AwaitsLeader(u64),
-    /// Capacity in the link to the owner. Nothing has been sent, but the wait is normal backpressure.
+    /// Capacity in the link to the leader. Nothing has been sent, but the wait is normal backpressure.
     AwaitsLink(u64),
-    /// The reply of the group's owner.
-    AtOwner(Sent),
+    /// The reply of the group's leader.
+    AtLeader(Sent),
     /// A group's log, or the application for a commit across stores.
     InLog(Sent),
     /// An element at a key.
@@ -40,7 +40,7 @@ pub(crate) enum Progress {
     Paused(u64),
 }
 
-/// A request in flight to the owner or the log.
+/// A request in flight to the leader or the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(super) call: u64,
@@ -65,14 +65,14 @@ pub(crate) struct PendingCommand {
     pub(super) started_at: Option<Nanos>,
     /// The time that its calls have spent in the log.
     pub(super) stages: Stages,
-    /// Like `started_at`, but restarted when a blocked command loses its owner.
+    /// Like `started_at`, but restarted when a blocked command loses its leader.
     pub(super) waiting_since: Option<Nanos>,
     /// Whether the command has waited for too long, so that its next attempt is rejected.
     pub(super) overdue: bool,
     /// Whether this write, or a part of it, may have run. It can then not be rejected, because an error means no
     /// effect.
     pub(super) in_doubt: bool,
-    /// Whether the owner of an earlier attempt may have delivered the command's messages.
+    /// Whether the leader of an earlier attempt may have delivered the command's messages.
     pub(super) may_have_published: bool,
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,
@@ -87,7 +87,7 @@ pub(crate) struct PendingCommand {
     pub(super) needs_own_batch: bool,
     /// Whether the next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
-    /// Whether the reply is written, but must not be sent until the owners have confirmed the command's messages. For
+    /// Whether the reply is written, but must not be sent until the leaders have confirmed the command's messages. For
     /// example, `SUBSCRIBE` is confirmed to the client only when they know the subscription.
     pub(super) withholds_output: bool,
     /// Published messages that follow the reply, because the command may have caused them.
@@ -197,11 +197,11 @@ pub(crate) struct Attempts {
     /// The number of the first call, which identifies the command in all attempts.
     pub(super) serial: u64,
     pub(super) began_ms: u64,
-    /// Whether the owner has requested the sources of the scripts.
+    /// Whether the leader has requested the sources of the scripts.
     pub(super) sends_sources: bool,
-    /// Whether an owner has reported one of the scripts as busy.
+    /// Whether a leader has reported one of the scripts as busy.
     pub(super) was_busy: bool,
-    /// Whether the owner has said, during `CLIENT PAUSE WRITE`, that a script may write.
+    /// Whether the leader has said, during `CLIENT PAUSE WRITE`, that a script may write.
     pub(super) may_write: bool,
 }
 
@@ -236,7 +236,7 @@ impl Progress {
     pub(super) fn call(self) -> Option<u64> {
         match self {
             Self::Ready => None,
-            Self::AtOwner(sent) | Self::InLog(sent) => Some(sent.call),
+            Self::AtLeader(sent) | Self::InLog(sent) => Some(sent.call),
             Self::AwaitsLeader(call)
             | Self::AwaitsLink(call)
             | Self::AwaitsElement(call)

@@ -1,9 +1,9 @@
 //! The `SUBSCRIBE` family and the delivery of messages to this member's connections.
 //!
-//! Every published message passes through an owner. A member registers its subscriber count for each channel and
-//! pattern with all owners, which send it the matching messages.
+//! Every published message passes through a leader. A member registers its subscriber count for each channel and
+//! pattern with all leaders, which send it the matching messages.
 //!
-//! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
+//! A confirmation is withheld until each leader knows the subscription. A message published on any member after the
 //! confirmation therefore reaches the subscriber.
 //!
 //! As in Redis, an open connection means that no message was missed. Whenever one may have been, the connection is
@@ -18,16 +18,16 @@ use triune_transport::GroupId;
 use super::connection::Connection;
 use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
-    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Publication, ToOwner, Topic,
+    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Publication, ToLeader, Topic,
     matching, publications,
 };
 use crate::model::keyspace;
 use crate::{EventClasses, Writer};
 
-/// A group whose owner may not know this member's subscribers yet.
+/// A group whose leader may not know this member's subscribers yet.
 #[derive(Debug, Default)]
 pub(super) struct NewGroup {
     /// Whether it has had slots since it became active.
@@ -43,7 +43,7 @@ impl Clients {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
-        // The handler runs again after each owner's response, and must not confirm twice. `reach_owners` sets
+        // The handler runs again after each leader's response, and must not confirm twice. `reach_leaders` sets
         // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
@@ -68,9 +68,9 @@ impl Clients {
         if conn.multi.is_some() {
             return Ok(());
         }
-        match self.reach_owners(conn) {
+        match self.reach_leaders(conn) {
             Err(Stop::Wait) => Err(Stop::Wait),
-            // An owner may publish without knowing of the subscription. Few clients would retry after an error.
+            // A leader may publish without knowing of the subscription. Few clients would retry after an error.
             Err(Stop::Error(_)) if !command.ends_with("unsubscribe") && !names.iter().all(|name| is_local(name)) => {
                 self.close(conn, Flow::Abort);
                 Err(Stop::Wait)
@@ -87,7 +87,7 @@ impl Clients {
         }
     }
 
-    /// Registers all of this member's subscriptions with a new owner.
+    /// Registers all of this member's subscriptions with a new leader.
     pub(super) fn register_subscriptions(&mut self, group: GroupId) {
         for topic in self.subscribers.keys().cloned().collect::<Vec<_>>() {
             self.register(group, topic);
@@ -135,7 +135,7 @@ impl Clients {
         }
     }
 
-    /// Notifies this member's `+switch-master` subscribers of a new owner.
+    /// Notifies this member's `+switch-master` subscribers of a new leader.
     pub(super) fn announce_master(&mut self) {
         // During an election `sentinel_master` names this member, which is no switch to announce.
         if self.router.reachable_leader(FIRST_GROUP).is_none() {
@@ -169,14 +169,14 @@ impl Clients {
         }
     }
 
-    /// Starts to wait for the last publications of a group that has lost all slots. Its owner sends no `End`.
+    /// Starts to wait for the last publications of a group that has lost all slots. Its leader sends no `End`.
     pub(crate) fn on_group_unused(&mut self, group: GroupId) {
         if !self.subscribers.is_empty() {
             let call = self.router.next_number();
             self.draining_groups.insert(group, call);
-            // Unlike a barrier, a read needs the lease, so its reply also shows that no later owner has published.
+            // Unlike a barrier, a read needs the lease, so its reply also shows that no later leader has published.
             let read = Job { call, action: Action::Read.into(), ..Job::default() };
-            self.router.send_to_owner(group, ToOwner::Job(read));
+            self.router.send_to_leader(group, ToLeader::Job(read));
         }
     }
 
@@ -187,40 +187,40 @@ impl Clients {
         }
     }
 
-    /// Checks that the publications of one owner continue those of the previous one.
+    /// Checks that the publications of one leader continue those of the previous one.
     pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
-        // The backlog of a group's first owner has all that the group has ever published.
-        let has_full_backlog = boundary.kind() == BoundaryKind::Start && boundary.owner_number == 1;
+        // The backlog of a group's first leader has all that the group has ever published.
+        let has_full_backlog = boundary.kind() == BoundaryKind::Start && boundary.leader_number == 1;
         if self.new_groups.remove(&group).is_some_and(|new| new.may_have_published) && !has_full_backlog {
             self.on_publication_gap();
         }
 
         let has_notifications = self.router.settings.keyspace_events != EventClasses::default();
         let follows = |end: Boundary| {
-            end.owner_number + 1 == boundary.owner_number
+            end.leader_number + 1 == boundary.leader_number
                 && (end.change_count == boundary.change_count || !has_notifications)
         };
-        match (boundary.kind(), self.ended_owners.remove(&group)) {
+        match (boundary.kind(), self.ended_leaders.remove(&group)) {
             (BoundaryKind::End, _) => {
-                self.ended_owners.insert(group, boundary);
+                self.ended_leaders.insert(group, boundary);
             }
             (BoundaryKind::Start, Some(end)) if follows(end) => self.has_carried_subscribers = true,
-            // Only they can have the messages of the previous owner.
+            // Only they can have the messages of the previous leader.
             (BoundaryKind::Repeat, None) if !self.has_carried_subscribers => {}
-            // The previous owner's subscribers are closed already. All others have subscribed at this one.
+            // The previous leader's subscribers are closed already. All others have subscribed at this one.
             (BoundaryKind::Start | BoundaryKind::LateStart, None) => {}
             _ => self.on_publication_gap(),
         }
     }
 
-    /// Closes the subscribers at the end of a term, unless all publications of its owner have arrived.
-    pub(crate) fn on_owner_ended(&mut self, group: GroupId) {
-        if !self.ended_owners.contains_key(&group) {
+    /// Closes the subscribers at the end of a term, unless all publications of its leader have arrived.
+    pub(crate) fn on_leader_ended(&mut self, group: GroupId) {
+        if !self.ended_leaders.contains_key(&group) {
             self.on_publication_gap();
         }
     }
 
-    /// Closes the subscribers, because a message from an owner or from the log may be lost or repeated.
+    /// Closes the subscribers, because a message from a leader or from the log may be lost or repeated.
     pub(crate) fn on_publication_gap(&mut self) {
         self.has_carried_subscribers = false;
         self.new_groups.clear();
@@ -241,7 +241,7 @@ impl Clients {
         if self.subscribers.entry(topic.clone()).or_default().insert(conn.id) {
             conn.subscriptions.bytes += topic.1.len() + SUBSCRIPTION_BYTES;
         }
-        self.register_with_owners(topic);
+        self.register_with_leaders(topic);
     }
 
     fn remove_subscription(&mut self, conn: &mut Connection, topic: &Topic) {
@@ -254,24 +254,24 @@ impl Clients {
                 self.subscribers.remove(topic);
             }
         }
-        self.register_with_owners(topic);
+        self.register_with_leaders(topic);
     }
 
-    fn register_with_owners(&mut self, topic: &Topic) {
+    fn register_with_leaders(&mut self, topic: &Topic) {
         for group in self.router.groups() {
             self.register(group, topic.clone());
         }
     }
 
-    /// Reports to the group's owner how many of this member's connections subscribe to `topic`.
+    /// Reports to the group's leader how many of this member's connections subscribe to `topic`.
     fn register(&mut self, group: GroupId, topic: Topic) {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
-        self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
+        self.router.send_to_leader(group, ToLeader::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
     }
 }
 
 /// Whether this member produces the channel's messages itself, for Sentinel's clients or for tracking. They are needed
-/// most when an owner fails.
+/// most when a leader fails.
 fn is_local(channel: &[u8]) -> bool {
     matches!(channel, b"+switch-master" | b"+replica-reconf-done" | b"+slave-reconf-done" | b"__redis__:invalidate")
 }
@@ -291,8 +291,8 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
         Kind::Shard => &[b"smessage", channel, payload],
         Kind::Pattern => &[b"pmessage", name, channel, payload],
     };
-    // The owner sends a message before the reply to its `PUBLISH`. Redis gives a client its own reply first.
-    let is_writing = matches!(conn.progress, Progress::AtOwner(sent) if sent.writes);
+    // The leader sends a message before the reply to its `PUBLISH`. Redis gives a client its own reply first.
+    let is_writing = matches!(conn.progress, Progress::AtLeader(sent) if sent.writes);
     let must_wait = is_writing || !conn.pending.messages.is_empty();
     let mut out = Writer::new(if must_wait { &mut conn.pending.messages } else { &mut conn.output }, conn.protocol);
     out.push(parts.len());
@@ -301,5 +301,5 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
     }
 }
 
-/// An estimate of a subscription's memory without its name: its entries at the connection, the member and the owner.
+/// An estimate of a subscription's memory without its name: its entries at the connection, the member and the leader.
 const SUBSCRIPTION_BYTES: usize = 640;

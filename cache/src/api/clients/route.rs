@@ -15,7 +15,7 @@ pub(crate) enum Route {
     Here,
     /// On the keys: as a log entry, as a read, or as a script whose writes are logged.
     Log,
-    /// At the group's owner, which knows the subscriptions of all members.
+    /// At the group's leader, which knows the subscriptions of all members.
     PubSub,
 }
 

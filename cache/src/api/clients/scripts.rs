@@ -1,10 +1,10 @@
-//! The client side of scripting: sends scripts to the owner as jobs, and retries a job until its outcome is known.
+//! The client side of scripting: sends scripts to the leader as jobs, and retries a job until its outcome is known.
 //!
 //! A script's writes are logged together with a receipt that holds the reply. A retry of a job that has committed finds
 //! the receipt, and does not run twice.
 //!
-//! A member caches the Lua source code that passes through it, and sends it to an owner that is missing it. Clients
-//! such as ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
+//! A member caches the Lua source code that passes through it, and sends it to a leader that is missing it. Clients
+//! such as ioredis assume that a script exists for as long as their connection, whatever happens to the leader.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
@@ -20,7 +20,7 @@ use super::progress::{AccessDenied, Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::messages::{
     Action, Client, ConnectionId, Context, FIRST_GROUP, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotification,
-    Status, ToOwner, for_each_command, named_scripts,
+    Status, ToLeader, for_each_command, named_scripts,
 };
 use crate::model::acl::PackedRules;
 use crate::model::command::slices;
@@ -53,7 +53,7 @@ impl Clients {
         conn.protocol = protocol;
         conn.multi = Some(Multi::default());
         if Route::of(command, mode) != Route::Here {
-            self.router.with_owner(group, |owner, _| owner.run_for_script(command, &args, &mut conn.reply()));
+            self.router.with_leader(group, |leader, _| leader.run_for_script(command, &args, &mut conn.reply()));
         } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
             conn.reply().error(text);
         }
@@ -71,7 +71,7 @@ impl Clients {
             // The receipt of an earlier attempt does not move with its slots, so the new group cannot tell whether it
             // ran.
             let has_lost_receipt = is_in_doubt && script.group != group;
-            // A script that was reported as busy is not resent, because it would block the next owner too.
+            // A script that was reported as busy is not resent, because it would block the next leader too.
             if script.was_busy || has_lost_receipt {
                 self.close_in_doubt(conn);
                 return Err(Stop::Wait);
@@ -82,9 +82,9 @@ impl Clients {
 
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.pending.has_run();
-        // Only the owner knows whether a script writes.
+        // Only the leader knows whether a script writes.
         let call =
-            self.start_call(conn, |call| Progress::AtOwner(Sent { call, writes: true, bytes: batch.request_bytes() }));
+            self.start_call(conn, |call| Progress::AtLeader(Sent { call, writes: true, bytes: batch.request_bytes() }));
         let first = Attempts {
             group,
             serial: call,
@@ -128,10 +128,10 @@ impl Clients {
             context,
             layout_version: self.router.layout.version,
         };
-        if self.router.by_group[group].owner.is_none() {
+        if self.router.by_group[group].local_leader.is_none() {
             self.counters.forwarded += 1;
         }
-        self.router.send_to_owner(group, ToOwner::Job(job));
+        self.router.send_to_leader(group, ToLeader::Job(job));
         Err(Stop::Wait)
     }
 
@@ -150,7 +150,7 @@ impl Clients {
         if requests.is_empty() {
             return None;
         }
-        // The owner cannot request a missing source here, so all are included.
+        // The leader cannot request a missing source here, so all are included.
         let batch = Batch { commands: requests.into(), ..Batch::default() };
         let mut named = BTreeMap::new();
         self.scripts.exchange_sources(&batch, self.router.settings.capacities.script_bytes, |sha, source| {
@@ -225,7 +225,7 @@ impl Clients {
         }
     }
 
-    /// Handles an owner's notification of a busy script, or of a change to the script cache.
+    /// Handles a leader's notification of a busy script, or of a change to the script cache.
     pub(super) fn on_script_notification(&mut self, group: GroupId, notification: ScriptNotification) {
         self.scripts.busy.remove(&group);
         if let Some(error) = notification.busy {
@@ -241,7 +241,7 @@ impl Clients {
         if notification.flushed {
             self.scripts.sources = Sources::default();
             for other in self.router.groups().filter(|other| *other != group) {
-                self.router.with_owner(other, |owner, _| owner.flush_scripts());
+                self.router.with_leader(other, |leader, _| leader.flush_scripts());
             }
         }
         for source in notification.loaded {
@@ -276,8 +276,8 @@ impl Clients {
 }
 
 impl KnownScripts {
-    /// Drops busy scripts that have not been reported for a while. An owner repeats its notification at every tick, so
-    /// an old one comes from an owner that is gone.
+    /// Drops busy scripts that have not been reported for a while. A leader repeats its notification at every tick, so
+    /// an old one comes from a leader that is gone.
     pub(super) fn expire_busy_scripts(&mut self, now: Nanos) {
         self.busy.retain(|_, (_, last_received_at)| now.since(*last_received_at) < SUSPECT_AFTER);
     }

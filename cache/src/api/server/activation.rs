@@ -1,19 +1,19 @@
-//! Follows the layout of the slots, and keeps owners and links for exactly the groups that need them.
+//! Follows the layout of the slots, and keeps leaders and links for exactly the groups that need them.
 //!
 //! A cluster can have hundreds of data groups without a single slot. For those, a member only records the leader. A group
-//! becomes *active* when a move to it is planned, and then gets its owner and its links in the current term.
+//! becomes *active* when a move to it is planned, and then gets its leader and its links in the current term.
 //!
 //! ```text
 //! inactive ─ slots or a move ─▶ active ─ neither ─▶ unused ─ a few seconds, or the end of this member's term ─▶ inactive
 //! ```
-//! A member learns layouts from its own replicas and from the owners of the active groups. Group 0 plans each move, and
+//! A member learns layouts from its own replicas and from the leaders of the active groups. Group 0 plans each move, and
 //! every member has a replica of it. So all members have links to the source and the target, which log the other phases.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos};
 
 use super::Server;
-use crate::leader::owner::{Effect, Owner};
+use crate::leader::local::{Effect, Leader};
 use crate::leader::router::{GroupState, Router};
 use crate::messages::{FIRST_GROUP, ToClients};
 use crate::model::partition::{Layout, Routing};
@@ -57,13 +57,14 @@ impl Server {
         router.effects.push(Effect::Routing);
     }
 
-    /// Deactivates the groups that have had no slots for a while. An owner stays until its term ends, because its replica
-    /// may still wait for it, and the log numbers only one owner in each term.
+    /// Deactivates the groups that have had no slots for a while. A leader stays until its term ends, because its replica
+    /// may still wait for it, and the log numbers only one leader in each term.
     pub(super) fn retire_unused_groups(&mut self) {
         for group in self.clients.router.groups() {
             let router = &self.clients.router;
-            let GroupState { owner, unused_since, .. } = &router.by_group[group];
-            if owner.is_none() && unused_since.is_some_and(|since| router.time.now.since(since) >= RETIRE_AFTER) {
+            let GroupState { local_leader, unused_since, .. } = &router.by_group[group];
+            if local_leader.is_none() && unused_since.is_some_and(|since| router.time.now.since(since) >= RETIRE_AFTER)
+            {
                 self.deactivate(group);
             }
         }
@@ -124,7 +125,7 @@ impl Server {
             self.begin_term(group, leader);
         }
         if has_begun {
-            self.clients.router.with_owner(group, Owner::begin);
+            self.clients.router.with_leader(group, Leader::begin);
         }
     }
 }

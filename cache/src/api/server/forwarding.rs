@@ -1,21 +1,21 @@
 //! The part of [`Server`] that serves data groups to a member without a replica.
 //!
 //! What a replica of group 0 applies goes straight to this member's clients. What a replica of a data group applies goes
-//! to its owner, which passes it on to all members, and is dropped at a follower. The requests take the opposite way:
-//! see `router/forwarding.rs` and `owner/forwarded.rs`.
+//! to its leader, which passes it on to all members, and is dropped at a follower. The requests take the opposite way:
+//! see `router/forwarding.rs` and `local/forwarded.rs`.
 
 use std::mem;
 
 use triune_transport::{GroupId, Nanos};
 
 use super::Server;
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::leader::router::UplinkStage;
 use crate::messages::{Boundary, BoundaryKind, Clock, DurableResult, FIRST_GROUP, Publication, ToClients, TxnCall};
 use crate::{ChangedKeys, ReadyKey};
 
 impl Server {
-    /// Makes a coordinator's call at the owner of a data group. Returns the number of the [`Effect::Answer`] that follows.
+    /// Makes a coordinator's call at the leader of a data group. Returns the number of the [`Effect::Answer`] that follows.
     pub fn call(&mut self, clock: &dyn Clock, group: GroupId, call: TxnCall, timeout: Option<Nanos>) -> u64 {
         let router = &mut self.clients.router;
         router.time = clock.read();
@@ -64,8 +64,8 @@ impl Server {
 
     pub(super) fn on_durable_ready(&mut self, group: GroupId, keys: Option<Vec<ReadyKey>>) {
         if group != FIRST_GROUP {
-            let Some(owner) = &mut self.clients.router.by_group[group].owner else { return };
-            owner.on_durable_ready(keys.as_ref());
+            let Some(leader) = &mut self.clients.router.by_group[group].local_leader else { return };
+            leader.on_durable_ready(keys.as_ref());
         }
         self.clients.on_durable_ready(keys);
     }
@@ -75,7 +75,7 @@ impl Server {
             self.clients.on_durable_changes(keys);
         } else {
             let events = self.clients.router.settings.keyspace_events;
-            self.clients.router.with_owner(group, |owner, _| owner.on_durable_changes(keys, events));
+            self.clients.router.with_leader(group, |leader, _| leader.on_durable_changes(keys, events));
         }
     }
 
@@ -85,11 +85,11 @@ impl Server {
                 self.clients.deliver(publication);
             }
         } else {
-            self.clients.router.with_owner(group, |owner, _| owner.on_published(publications));
+            self.clients.router.with_leader(group, |leader, _| leader.on_published(publications));
         }
     }
 
-    /// Handles a message from the group's owner on another member.
+    /// Handles a message from the group's leader on another member.
     pub(super) fn on_remote_message(&mut self, group: GroupId, message: ToClients) {
         match message {
             ToClients::Response(response) => {
@@ -109,7 +109,7 @@ impl Server {
         }
     }
 
-    /// Records the owner's first and last boundaries. A data group's uplink carries requests only between them.
+    /// Records the leader's first and last boundaries. A data group's uplink carries requests only between them.
     fn follow_boundary(&mut self, group: GroupId, boundary: Boundary) {
         let Some(uplink) = &mut self.clients.router.by_group[group].uplink else { return };
         match boundary.kind() {

@@ -28,7 +28,7 @@ pub enum Input {
     /// This member leads the group in this term, as an earlier `Leader` has said, and has now applied all entries of
     /// earlier terms. It may begin to serve.
     Begin(GroupId, u64),
-    /// This member's replica of the group has loaded or changed its record of slots and owners. This input must keep
+    /// This member's replica of the group has loaded or changed its record of slots and leaders. This input must keep
     /// its order with `Begin`.
     Ownership(GroupId, Box<Ownership>),
     /// The leadership of this term is about to be transferred. Choose one of these members, preferably the

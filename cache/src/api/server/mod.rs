@@ -1,7 +1,7 @@
 //! One member's Redis server as a pure state machine: bytes and events in, bytes and effects out.
 //!
 //! ```text
-//! Server ─┬─ Clients ── Router ─┬─ Owner    a group that this member leads
+//! Server ─┬─ Clients ── Router ─┬─ Leader    a group that this member leads
 //!         │              ▲      └─ Link     a group that another member leads
 //!         └─ Transfers ──┘
 //! ```
@@ -10,11 +10,11 @@
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `leader/router/` | leaders, slots and links |
-//! | `Owner` | `leader/owner/` | one group's subscriptions and rounds of scripts, for one term |
+//! | `Leader` | `leader/local/` | one group's subscriptions and rounds of scripts, for one term |
 //! | `Transfers` | `leader/transfer/` | registrations, handovers and slot migration |
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
-//! and carries the owners' messages back to the clients.
+//! and carries the leaders' messages back to the clients.
 
 mod activation;
 mod forwarding;
@@ -28,8 +28,8 @@ use triune_transport::Nanos;
 pub use self::input::Input;
 use crate::api::clients::Clients;
 pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
-pub use crate::leader::owner::Effect;
-use crate::leader::owner::Owner;
+pub use crate::leader::local::Effect;
+use crate::leader::local::Leader;
 use crate::leader::router::{GroupState, Router};
 use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
@@ -138,7 +138,7 @@ impl Server {
                 let GroupState { leader, epoch: current, has_begun, .. } = &mut router.by_group[group];
                 if epoch == *current {
                     *has_begun = *leader == Some(router.settings.node);
-                    router.with_owner(group, Owner::begin);
+                    router.with_leader(group, Leader::begin);
                     // The replica may not have existed when the settings arrived.
                     self.clients.configure_store(group);
                 }
@@ -155,10 +155,12 @@ impl Server {
                     self.on_peer_down(group, node);
                 }
             }
-            Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
-            Input::Proposed(id) => router.with_owner(id.group(), |owner, _| owner.on_proposed(id)),
+            Input::Prepare(id, txn) => {
+                router.with_leader(id.group(), |local_leader, time| local_leader.prepare(time, id, txn))
+            }
+            Input::Proposed(id) => router.with_leader(id.group(), |local_leader, _| local_leader.on_proposed(id)),
             Input::Published(group, publications) => self.on_published(group, publications),
-            Input::Abandon(id) => router.with_owner(id.group(), |owner, _| owner.abandon(id)),
+            Input::Abandon(id) => router.with_leader(id.group(), |local_leader, _| local_leader.abandon(id)),
             Input::DurableReleased(group) => self.on_released(group),
             #[cfg(feature = "testing")]
             Input::Durable(call, result) => self.on_durable_result(call, result),
@@ -169,7 +171,9 @@ impl Server {
             Input::DurableReady(group, keys) => self.on_durable_ready(group, keys),
             Input::DurableInstalled => self.clients.on_durable_installed(),
             Input::DurableChanges(group, keys) => self.on_durable_changes(group, keys),
-            Input::ChangeCount(group, count) => router.with_owner(group, |owner, _| owner.set_change_count(count)),
+            Input::ChangeCount(group, count) => {
+                router.with_leader(group, |local_leader, _| local_leader.set_change_count(count))
+            }
             Input::Scripts(round) => self.on_round(*round),
             Input::Users(users) => self.clients.set_users(users),
             Input::User(call, result) => self.clients.on_user_result(call, result),
@@ -202,8 +206,8 @@ impl Server {
         if !self.clients.router.results.is_empty() {
             return Nanos::ZERO;
         }
-        let owner = self.clients.router.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
-        self.next_tick.min(owner).min(self.clients.next_deadline())
+        let leader = self.clients.router.local_leaders().map(Leader::next_deadline).min().unwrap_or(Nanos::MAX);
+        self.next_tick.min(leader).min(self.clients.next_deadline())
     }
 
     /// Returns the connections that wait for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`].
@@ -222,10 +226,10 @@ impl Server {
     pub fn wants_durable_changes(&self) -> bool {
         let router = &self.clients.router;
         let mut of_data_groups =
-            router.owned_groups().skip(1).filter_map(|group| router.by_group[group].owner.as_ref());
+            router.led_groups().skip(1).filter_map(|group| router.by_group[group].local_leader.as_ref());
         self.clients.has_trackers()
             || router.settings.keyspace_events != EventClasses::default()
-            || of_data_groups.any(Owner::has_tracking_members)
+            || of_data_groups.any(Leader::has_tracking_members)
     }
 
     /// Returns what this member knows about the slots.
@@ -270,7 +274,7 @@ impl Server {
     /// Times out expired waits, and does the periodic work if a tick has passed.
     fn on_wake(&mut self) {
         let now = self.clients.router.time.now;
-        self.clients.router.for_each_owner(Owner::wake);
+        self.clients.router.for_each_leader(Leader::wake);
         self.clients.wake();
         self.watch_rounds();
 
@@ -278,7 +282,7 @@ impl Server {
             self.next_tick = now.after(TICK);
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;
-            router.for_each_owner(|owner, _| owner.allow_lease_request());
+            router.for_each_leader(|leader, _| leader.allow_lease_request());
             for group in router.groups() {
                 router.tick_links(group, is_listening);
             }
@@ -291,13 +295,13 @@ impl Server {
         self.clients.close_unused();
     }
 
-    /// Runs the owners and the connections alternately until neither can make progress.
+    /// Runs the leaders and the connections alternately until neither can make progress.
     fn run_until_idle(&mut self, clock: &dyn Clock) {
         loop {
-            self.run_owners(clock);
+            self.run_leaders(clock);
             if self.clients.limit_memory() {
                 // A connection that was closed may have had subscriptions or a job.
-                self.run_owners(clock);
+                self.run_leaders(clock);
             }
             self.follow_layout();
             let had_results = self.deliver_results();
@@ -307,17 +311,17 @@ impl Server {
         }
     }
 
-    /// Runs this member's owners, and delivers their messages until they have no more.
-    fn run_owners(&mut self, clock: &dyn Clock) {
-        for group in self.clients.router.owned_groups() {
-            while let Some(owner) = &mut self.clients.router.by_group[group].owner {
-                let messages = owner.run(clock, &mut self.clients.router.effects);
+    /// Runs this member's leaders, and delivers their messages until they have no more.
+    fn run_leaders(&mut self, clock: &dyn Clock) {
+        for group in self.clients.router.led_groups() {
+            while let Some(leader) = &mut self.clients.router.by_group[group].local_leader {
+                let messages = leader.run(clock, &mut self.clients.router.effects);
                 if messages.is_empty() {
                     break;
                 }
-                // The owner defers the jobs of a member with many undelivered replies. This member's replies are
+                // The leader defers the jobs of a member with many undelivered replies. This member's replies are
                 // delivered right here, so its backlog is 0, and its deferred jobs run in the next pass of this loop.
-                owner.set_backlog(self.clients.router.settings.node, 0);
+                leader.set_backlog(self.clients.router.settings.node, 0);
                 for (node, message) in messages {
                     self.send_to_clients(group, node, message);
                 }

@@ -1,8 +1,8 @@
 //! The part of [`Server`] that tracks each group's leader and slots, and routes frames and results to the object that
 //! waits for them.
 //!
-//! In each term, this member either is the group's owner or has an uplink to the owner. An owner has a downlink to each
-//! other member. A new term stops the owner and closes all links of the old one.
+//! In each term, this member either is the group's leader or has an uplink to the leader. A leader has a downlink to each
+//! other member. A new term stops the leader and closes all links of the old one.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,9 +10,9 @@ use tracing::debug;
 use triune_transport::{GroupId, NodeId};
 
 use super::Server;
-use crate::leader::owner::{Effect, Owner};
+use crate::leader::local::{Effect, Leader};
 use crate::leader::router::{Frame, Router};
-use crate::messages::{Action, DurableResult, FIRST_GROUP, Job, ScriptNotification, ToClients, ToOwner};
+use crate::messages::{Action, DurableResult, FIRST_GROUP, Job, ScriptNotification, ToClients, ToLeader};
 use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
@@ -45,12 +45,12 @@ impl Server {
         }
     }
 
-    /// Sets the group's current leader and term. If they are new and the group is active, becomes the owner or opens a link to it.
+    /// Sets the group's current leader and term. If they are new and the group is active, becomes the leader or opens a link to it.
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.clients.router.settings.node;
         let state = &mut self.clients.router.by_group[group];
-        // The owner whose term this member is in.
-        let followed = match state.owner {
+        // The leader whose term this member is in.
+        let followed = match state.local_leader {
             Some(_) => Some(me),
             None => state.uplink.as_ref().map(|uplink| uplink.node),
         };
@@ -58,8 +58,8 @@ impl Server {
         state.has_begun &= is_same_term && leader == Some(me);
         state.leader = leader;
         match leader {
-            // A follower that loses contact keeps its link, because the same owner may come back with the replies.
-            None if state.owner.is_none() => return,
+            // A follower that loses contact keeps its link, because the same leader may come back with the replies.
+            None if state.local_leader.is_none() => return,
             None if state.unused_since.is_some() => self.deactivate(group),
             None => self.end_term(group, "this member no longer leads"),
             Some(_) if is_same_term && leader == followed => {}
@@ -77,18 +77,18 @@ impl Server {
         self.clients.retry_unsent_calls();
     }
 
-    /// Becomes the owner of an active group in its current term, or opens a link to `leader`.
+    /// Becomes the leader of an active group in its current term, or opens a link to `leader`.
     pub(super) fn begin_term(&mut self, group: GroupId, leader: NodeId) {
         let router = &self.clients.router;
         debug!(
             node = router.settings.node.0,
             group = group.0,
             epoch = router.by_group[group].epoch,
-            owner = leader.0,
-            "cache owner changed after a leader election"
+            leader = leader.0,
+            "cache leader changed after a leader election"
         );
         if leader == router.settings.node {
-            self.become_owner(group);
+            self.become_leader(group);
         } else {
             self.open_uplink(group, leader);
         }
@@ -101,24 +101,24 @@ impl Server {
         self.transfers.plan_move(&self.clients.router.by_group[FIRST_GROUP].ownership);
         // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
         self.adopt_layout(&layout);
-        // An owner may have reported this layout first, while a blocked command still found its slot in this replica.
+        // A leader may have reported this layout first, while a blocked command still found its slot in this replica.
         if group == FIRST_GROUP && before.layout.version != layout.version {
             self.clients.on_durable_ready(None);
         }
     }
 
     /// Retries the durable requests that a transaction's lock has rejected. They wait for `routing_updates` to change,
-    /// like those that hit a moving slot. The owner retries its scripts.
+    /// like those that hit a moving slot. The leader retries its scripts.
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.routing_updates += 1;
-        self.clients.router.with_owner(group, Owner::wake);
+        self.clients.router.with_leader(group, Leader::wake);
         if group != FIRST_GROUP {
             self.clients.router.broadcast(group, &ToClients::Released(()));
         }
         self.clients.retry_unsent_calls();
     }
 
-    /// Delivers a message of the group's local owner to this member's clients or to another member's.
+    /// Delivers a message of the group's local leader to this member's clients or to another member's.
     pub(super) fn send_to_clients(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         if node == self.clients.router.settings.node {
             self.clients.router.needs_flush = true;
@@ -140,10 +140,10 @@ impl Server {
         }
 
         router.needs_flush = true;
-        if router.by_group[group].owner.is_some() {
+        if router.by_group[group].local_leader.is_some() {
             self.on_frame_from_member(group, from, &frame);
         } else {
-            self.on_frame_from_owner(group, from, &frame);
+            self.on_frame_from_leader(group, from, &frame);
         }
     }
 
@@ -154,28 +154,29 @@ impl Server {
         }
         self.transfers.on_candidate(router, group, node, false);
         // The clients of a dead member may retry elsewhere. A live member resends its jobs.
-        router.with_owner(group, |owner, _| owner.cancel_member(node));
+        router.with_leader(group, |leader, _| leader.cancel_member(node));
     }
 
-    /// Passes a result to the other member, coordinator, owner, connection or transfer that waits for it. All take their call
+    /// Passes a result to the other member, coordinator, leader, connection or transfer that waits for it. All take their call
     /// numbers from one sequence, so the number identifies the receiver.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &mut self.clients.router;
-        for group in router.owned_groups() {
-            if let Some(owner) = &mut router.by_group[group].owner
-                && let Some(caller) = owner.end_request(call)
+        for group in router.led_groups() {
+            if let Some(leader) = &mut router.by_group[group].local_leader
+                && let Some(caller) = leader.end_request(call)
             {
-                return owner.respond(caller, result);
+                return leader.respond(caller, result);
             }
         }
         if self.txn_calls.remove(&call).is_some() {
             return router.effects.push(Effect::Answer(call, result));
         }
         let router = &self.clients.router;
-        let commits =
-            |group: &GroupId| router.by_group[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
-        if let Some(group) = router.owned_groups().find(commits) {
-            self.clients.router.with_owner(group, |owner, _| owner.end_commit(result));
+        let commits = |group: &GroupId| {
+            router.by_group[*group].local_leader.as_ref().is_some_and(|leader| leader.commits_under(call))
+        };
+        if let Some(group) = router.led_groups().find(commits) {
+            self.clients.router.with_leader(group, |leader, _| leader.end_commit(result));
         } else if self.clients.has_made(call) {
             self.clients.on_durable_result(call, result);
         } else {
@@ -183,15 +184,17 @@ impl Server {
         }
     }
 
-    /// Returns a finished round to its owner, and proposes its writes.
+    /// Returns a finished round to its leader, and proposes its writes.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
         let group = round.group;
         let call = router.next_number();
-        let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
-        let (notification, effect) = owner.end_round(round, call);
+        let Some(leader) = router.by_group[group].local_leader.as_mut().filter(|leader| leader.awaits(&round)) else {
+            return;
+        };
+        let (notification, effect) = leader.end_round(round, call);
         if matches!(effect, Some(Effect::Durable(..))) && group != FIRST_GROUP {
-            owner.begin_request(call, None);
+            leader.begin_request(call, None);
         }
         router.effects.extend(effect);
         self.announce_scripts(group, notification);
@@ -199,9 +202,9 @@ impl Server {
 
     /// Notifies all members of scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
-        for group in self.clients.router.owned_groups() {
+        for group in self.clients.router.led_groups() {
             let Router { by_group, time, .. } = &mut self.clients.router;
-            let notification = by_group[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
+            let notification = by_group[group].local_leader.as_mut().and_then(|leader| leader.watch_round(time));
             self.announce_scripts(group, notification);
         }
     }
@@ -216,31 +219,31 @@ impl Server {
         }
     }
 
-    fn become_owner(&mut self, group: GroupId) {
+    fn become_leader(&mut self, group: GroupId) {
         let router = &mut self.clients.router;
         // This includes an unreachable predecessor. After a false crash hint, that member still has subscribers.
         let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
-        let owner =
-            Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
-        router.set_owner(group, Some(owner));
+        let leader =
+            Leader::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
+        router.set_local_leader(group, Some(leader));
         self.transfers.begin_term(group);
-        self.clients.register_with_owner(group);
+        self.clients.register_with_leader(group);
     }
 
-    /// Stops this member's owner or link in the group, and retries its unanswered jobs.
+    /// Stops this member's leader or link in the group, and retries its unanswered jobs.
     pub(super) fn end_term(&mut self, group: GroupId, reason: &str) {
         let state = &self.clients.router.by_group[group];
         // A group without slots has nothing more to publish.
-        let had_owner = (state.owner.is_some() || state.uplink.is_some()) && state.unused_since.is_none();
+        let had_leader = (state.local_leader.is_some() || state.uplink.is_some()) && state.unused_since.is_none();
         self.transfers.end_term(&mut self.clients.router, group);
-        if let Some(owner) = self.clients.router.set_owner(group, None) {
-            for (node, message) in owner.end(reason) {
+        if let Some(leader) = self.clients.router.set_local_leader(group, None) {
+            for (node, message) in leader.end(reason) {
                 self.send_to_clients(group, node, message);
             }
         }
         self.clients.router.drop_links(group);
-        if had_owner {
-            self.clients.on_owner_ended(group);
+        if had_leader {
+            self.clients.on_leader_ended(group);
         }
         self.clients.end_drain(group);
         self.clients.retry_jobs(group);
@@ -248,29 +251,29 @@ impl Server {
 
     fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         self.clients.router.open_uplink(group, node);
-        // The owner gets the values of `CONFIG SET`, and then what the clients here need, such as their subscriptions.
+        // The leader gets the values of `CONFIG SET`, and then what the clients here need, such as their subscriptions.
         self.clients.gossip_config();
-        self.clients.register_with_owner(group);
-        // The barrier tells the owner that the registration is complete, and its reply shows that the owner is
+        self.clients.register_with_leader(group);
+        // The barrier tells the leader that the registration is complete, and its reply shows that the leader is
         // reachable.
         let barrier = Job { action: Action::Barrier.into(), ..Job::default() };
-        self.clients.router.send_to_owner(group, ToOwner::Job(barrier));
+        self.clients.router.send_to_leader(group, ToLeader::Job(barrier));
     }
 
     fn on_frame_from_member(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
         let Some((envelopes, is_new)) = self.clients.router.receive_from_member(group, from, frame) else { return };
-        for message in envelopes.into_iter().filter_map(|envelope| envelope.to_owner) {
+        for message in envelopes.into_iter().filter_map(|envelope| envelope.to_leader) {
             // A job can use slots that this member has not seen released yet. New links get the layout of this member, and
             // it must show that the group may have published.
-            if let ToOwner::Job(job) = &message {
+            if let ToLeader::Job(job) = &message {
                 self.clients.router.infer_release(job.layout_version);
             }
             match message {
-                ToOwner::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
-                ToOwner::Successor(is_ready) => {
+                ToLeader::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
+                ToLeader::Successor(is_ready) => {
                     self.transfers.on_candidate(&mut self.clients.router, group, from, is_ready)
                 }
-                message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),
+                message => self.clients.router.with_leader(group, |leader, time| leader.receive(time, from, message)),
             }
         }
         // The member behind a new link may have missed a `CONFIG SET`.
@@ -281,11 +284,11 @@ impl Server {
         if is_new && group != FIRST_GROUP {
             router.send_to_member(group, from, ToClients::Layout(router.layout.clone()));
         }
-        router.pace_owner(group);
+        router.pace_leader(group);
         router.start_forwarded(group);
     }
 
-    fn on_frame_from_owner(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+    fn on_frame_from_leader(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
         let router = &mut self.clients.router;
         let was_full = router.is_uplink_full(group);
         let Some(uplink) =
@@ -295,7 +298,7 @@ impl Server {
         };
         // The term continues with a new link.
         if frame.closed {
-            debug!(node = router.settings.node.0, group = group.0, "cache owner closed the link; reconnecting");
+            debug!(node = router.settings.node.0, group = group.0, "cache leader closed the link; reconnecting");
             self.clients.on_link_closed(group);
             self.open_uplink(group, from);
             return self.clients.retry_jobs(group);

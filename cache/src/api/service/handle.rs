@@ -108,7 +108,7 @@ impl ServiceStats {
         page.counter("triune_redis_commands", "Redis commands processed", counters.commands);
         let seconds = counters.command_micros as f64 / 1e6;
         page.counter("triune_redis_command_seconds", "Time spent on Redis commands, excluding blocking", seconds);
-        page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
+        page.counter("triune_redis_forwarded", "Batches of commands forwarded to the leader", counters.forwarded);
         page.counter(
             "triune_redis_invalidations",
             "Invalidation messages sent to tracking clients",
@@ -116,7 +116,7 @@ impl ServiceStats {
         );
         page.counter(
             "triune_redis_unavailable",
-            "Commands rejected after timing out waiting for an owner",
+            "Commands rejected after timing out waiting for a leader",
             counters.unavailable,
         );
         page.counter("triune_redis_denied", "Failed logins and commands denied by ACLs", counters.denied);

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! If the main runtime has several workers, they read and write the sockets (`workers.rs`). Otherwise the thread does.
-//! It runs even if the Redis ports are closed, because any member can become a group's owner.
+//! It runs even if the Redis ports are closed, because any member can become a group's leader.
 
 mod commits;
 mod connection;

@@ -1,21 +1,21 @@
-//! Sends each durable request to where it can run: to this member's replica, or over the link to a data group's owner.
+//! Sends each durable request to where it can run: to this member's replica, or over the link to a data group's leader.
 //!
 //! | group | this member | the request goes to |
 //! |---|---|---|
 //! | 0 | has a replica | that replica, which resends it after an election |
 //! | a data group | leads | that replica |
-//! | a data group | does not lead, with or without a replica | the owner (`owner/forwarded.rs`) |
+//! | a data group | does not lead, with or without a replica | the leader (`local/forwarded.rs`) |
 //!
-//! A request is forwarded at most once. If its link ends, a read has not run, and neither has a write if the owner has sent
+//! A request is forwarded at most once. If its link ends, a read has not run, and neither has a write if the leader has sent
 //! its `End` boundary. Any other write has an unknown outcome.
 
 use triune_transport::{GroupId, Nanos};
 
 use super::{Router, UplinkStage};
-use crate::leader::owner::Effect;
-use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP, Request, ToOwner, TxnCall};
+use crate::leader::local::Effect;
+use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP, Request, ToLeader, TxnCall};
 
-/// A request that waits for the response of an owner on another member.
+/// A request that waits for the response of a leader on another member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outstanding {
     group: GroupId,
@@ -35,14 +35,14 @@ impl Router {
     pub(crate) fn submit(&mut self, call: u64, group: GroupId, request: DurableRequest) {
         if group == FIRST_GROUP || matches!(request, DurableRequest::CatchUp) {
             self.effects.push(Effect::Durable(call, group, request));
-        } else if let Some(owner) =
-            self.by_group[group].owner.as_mut().filter(|owner| owner.accepts_request(request.is_finish()))
+        } else if let Some(leader) =
+            self.by_group[group].local_leader.as_mut().filter(|leader| leader.accepts_request(request.is_finish()))
         {
-            owner.begin_request(call, None);
+            leader.begin_request(call, None);
             self.effects.push(Effect::Durable(call, group, request));
         } else if self.reachable_leader(group).is_some() {
             self.outstanding.insert(call, Outstanding { group, writes: request.writes(), sent_at: self.time.now });
-            self.send_to_owner(group, ToOwner::Request(Request::new(call, request)));
+            self.send_to_leader(group, ToLeader::Request(Request::new(call, request)));
         } else {
             self.results.push((call, DurableResult::NotRun));
         }
@@ -58,7 +58,7 @@ impl Router {
             self.results.push((call, DurableResult::NotRun));
         } else if !self.is_following(group) {
             self.results.push((call, DurableResult::Rejected(unavailable(group))));
-        } else if self.by_group[group].owner.is_none() {
+        } else if self.by_group[group].local_leader.is_none() {
             self.submit(call, group, request);
         } else {
             self.submit(call, group, DurableRequest::InTerm(self.by_group[group].epoch, Box::new(request)));
@@ -70,28 +70,28 @@ impl Router {
     pub(crate) fn cancel(&mut self, call: u64) {
         self.withdraw(call);
         if self.outstanding.remove(&call).is_none() {
-            self.for_each_owner(|owner, _| _ = owner.end_request(call));
+            self.for_each_leader(|leader, _| _ = leader.end_request(call));
             self.effects.push(Effect::Cancel(call));
         }
     }
 
-    /// Asks the owner not to start a forwarded request. Its result is then [`DurableResult::NotRun`].
+    /// Asks the leader not to start a forwarded request. Its result is then [`DurableResult::NotRun`].
     pub(crate) fn withdraw(&mut self, call: u64) {
         if let Some(outstanding) = self.outstanding.get(&call) {
-            self.send_to_owner(outstanding.group, ToOwner::Cancel(call));
+            self.send_to_leader(outstanding.group, ToLeader::Cancel(call));
         }
     }
 
     /// Whether durable requests for this group travel over a link.
     pub(crate) fn forwards_to(&self, group: GroupId) -> bool {
-        group != FIRST_GROUP && self.by_group[group].owner.is_none()
+        group != FIRST_GROUP && self.by_group[group].local_leader.is_none()
     }
 
     pub(crate) fn has_outstanding(&self) -> bool {
         !self.outstanding.is_empty()
     }
 
-    /// Records that the group's owner has responded to `call`. Returns whether anything waits for that.
+    /// Records that the group's leader has responded to `call`. Returns whether anything waits for that.
     pub(crate) fn take_outstanding(&mut self, call: u64) -> bool {
         self.outstanding.remove(&call).is_some()
     }
@@ -105,10 +105,10 @@ impl Router {
         }
     }
 
-    /// Ends the requests whose owner has been silent for too long. One that responds to probes has its own time limits.
+    /// Ends the requests whose leader has been silent for too long. One that responds to probes has its own time limits.
     pub(crate) fn expire_requests(&mut self) {
         let is_overdue = |Outstanding { group, writes, sent_at }: &Outstanding| {
-            let silence = self.owner_silence(*group).min(self.time.now.since(*sent_at));
+            let silence = self.leader_silence(*group).min(self.time.now.since(*sent_at));
             silence >= if *writes { WRITE_SILENCE_MAX } else { READ_SILENCE_MAX }
         };
         let overdue = self.outstanding.iter().filter(|(_, outstanding)| is_overdue(outstanding));
@@ -121,13 +121,13 @@ impl Router {
         }
     }
 
-    /// Starts the requests that other members have forwarded to the group's owner. Call it after a whole frame, so that a
+    /// Starts the requests that other members have forwarded to the group's leader. Call it after a whole frame, so that a
     /// cancellation that has followed a request through a delay still stops it.
     pub(crate) fn start_forwarded(&mut self, group: GroupId) {
-        let Some(owner) = &mut self.by_group[group].owner else { return };
-        for (caller, request) in owner.take_requests() {
+        let Some(leader) = &mut self.by_group[group].local_leader else { return };
+        for (caller, request) in leader.take_requests() {
             self.sequence += 1;
-            owner.begin_request(self.sequence, Some(caller));
+            leader.begin_request(self.sequence, Some(caller));
             self.effects.push(Effect::Durable(self.sequence, group, request));
         }
     }
@@ -139,7 +139,7 @@ impl Router {
             && uplink.awaits_keys != awaits_keys
         {
             uplink.awaits_keys = awaits_keys;
-            self.send_to_owner(group, ToOwner::AwaitKeys(awaits_keys));
+            self.send_to_leader(group, ToLeader::AwaitKeys(awaits_keys));
         }
     }
 }
@@ -149,7 +149,7 @@ pub(crate) fn unavailable(group: GroupId) -> String {
     format!("LOADING the key is in group {group}, which has no reachable leader; see `triune group list`")
 }
 
-/// How long a write that may have run waits for a silent owner.
+/// How long a write that may have run waits for a silent leader.
 const WRITE_SILENCE_MAX: Nanos = Nanos::from_secs(10);
-/// How long a read waits for a silent owner. An election ends the wait sooner.
+/// How long a read waits for a silent leader. An election ends the wait sooner.
 const READ_SILENCE_MAX: Nanos = Nanos::from_secs(4);

@@ -1,9 +1,9 @@
 //! A reliable, ordered stream of messages over frames that may be lost, duplicated or reordered (go-back-N).
 //!
-//! A link connects a member to an owner. It carries jobs in one direction, and replies and publications in the other.
+//! A link connects a member to a leader. It carries jobs in one direction, and replies and publications in the other.
 //! The router calls `send` and `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
 //!
-//! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
+//! The peer transport drops frames when a connection breaks or a queue is full. The leader may survive that, so a member
 //! cannot just resend a job: `INCR` would count twice.
 //!
 //! 1. Each message is delivered at most once and in order.
@@ -22,7 +22,7 @@ use crate::messages::{Envelope, Status, ToClients};
 /// What the servers of two members send each other: a part of a link's stream.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Frame {
-    /// The term of the owner.
+    /// The term of the leader.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
     /// The ID of the link.
@@ -39,7 +39,7 @@ pub(crate) struct Frame {
     /// Requests a frame in return.
     #[prost(bool, tag = "6")]
     probe: bool,
-    /// The owner has closed this link.
+    /// The leader has closed this link.
     #[prost(bool, tag = "7")]
     pub(crate) closed: bool,
     /// How often the sender has rewound its stream.
@@ -59,7 +59,7 @@ impl Frame {
     }
 }
 
-/// One end of the connection between a member and an owner, for one term.
+/// One end of the connection between a member and a leader, for one term.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     pub(crate) id: u64,
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn messages_larger_than_the_window_arrive_once_although_frames_are_lost_and_repeated() {
         let message =
-            |size| Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; size]))) };
+            |size| Envelope { to_leader: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; size]))) };
         let sent = [1, WINDOW_BYTES + 5, 0, FRAME_BYTES_MAX].map(message);
         let mut sender = Link::default();
         let mut receiver = Link::default();
@@ -279,7 +279,7 @@ mod tests {
         for lost_frames in [0, 1] {
             let mut sender = Link::default();
             let mut receiver = Link::default();
-            sender.send(&Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; 100]))) });
+            sender.send(&Envelope { to_leader: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; 100]))) });
             let mut frames = Vec::new();
             for _ in 0..20 {
                 frames.extend(sender.next_frame());

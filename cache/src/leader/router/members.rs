@@ -51,8 +51,8 @@ impl Router {
     /// Returns this member's master, if it appears as a replica.
     pub(crate) fn remote_master(&self) -> Option<Node<'_>> {
         // This member is a replica only if clients can reach another member for every group that has slots.
-        let is_replica = self.layout.map.groups().into_iter().all(|group| self.remote_owner(group).is_some());
-        self.remote_owner(self.layout.map.group_of(0)).filter(|_| is_replica)
+        let is_replica = self.layout.map.groups().into_iter().all(|group| self.remote_leader(group).is_some());
+        self.remote_leader(self.layout.map.group_of(0)).filter(|_| is_replica)
     }
 
     /// The groups that a command without keys, such as `DBSIZE`, covers. On the standalone port these are all groups. A
@@ -65,16 +65,16 @@ impl Router {
         groups
     }
 
-    /// The group's owner, if it is another member that is reachable and has a cluster port.
-    pub(crate) fn remote_owner(&self, group: GroupId) -> Option<Node<'_>> {
+    /// The group's leader, if it is another member that is reachable and has a cluster port.
+    pub(crate) fn remote_leader(&self, group: GroupId) -> Option<Node<'_>> {
         let leader = self.reachable_leader(group).filter(|leader| *leader != self.settings.node)?;
         self.nodes(Mode::Cluster).find(|node| node.id == leader)
     }
 
-    /// The member that cluster clients should use for the group. If they cannot go to the owner, this member presents
+    /// The member that cluster clients should use for the group. If they cannot go to the leader, this member presents
     /// itself as the master, and forwards commands or makes them wait.
     pub(crate) fn master_of(&self, group: GroupId) -> NodeId {
-        self.remote_owner(group).map_or(self.settings.node, |node| node.id)
+        self.remote_leader(group).map_or(self.settings.node, |node| node.id)
     }
 
     /// The master that `SENTINEL` names. During an election this member names itself, because commands can wait here.

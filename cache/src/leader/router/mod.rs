@@ -1,16 +1,16 @@
-//! Routes messages from this member to each group's owner, and from its own owners to the other members.
+//! Routes messages from this member to each group's leader, and from its own leaders to the other members.
 //!
 //! ```text
-//! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
+//! Clients ─▶ Router ─┬─ Leader          this member leads the group: a direct call
 //!                    └─ Link ─▶ frames  another member leads it
 //! ```
 //!
 //! The router is unaware of client connections. It also holds what all parts of a server need while they handle an
 //! event: the settings, the time, and the effects, which are the requests for I/O in the order in which they were made.
 //!
-//! 1. A group has a local owner or a link to a remote one, never both.
-//! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
-//! 3. Only the *active* groups have owners and links: group 0, and the data groups that have slots or take part in a move.
+//! 1. A group has a local leader or a link to a remote one, never both.
+//! 2. Each other member opens one link to each leader in each term. A link never outlives its term.
+//! 3. Only the *active* groups have leaders and links: group 0, and the data groups that have slots or take part in a move.
 
 mod forwarding;
 mod link;
@@ -30,12 +30,12 @@ pub(crate) use self::forwarding::unavailable;
 pub(crate) use self::link::Frame;
 use self::link::Link;
 pub(crate) use self::members::Node;
-use crate::leader::owner::{Effect, Owner};
+use crate::leader::local::{Effect, Leader};
 use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings};
 use crate::model::partition::{Layout, Ownership, Phase, Routing};
 use crate::slot;
 
-/// This member's view of the groups: their leaders, their slots, and the owner or the link for each.
+/// This member's view of the groups: their leaders, their slots, and the leader or the link for each.
 #[derive(Debug)]
 pub(crate) struct Router {
     pub(crate) settings: Settings,
@@ -54,11 +54,11 @@ pub(crate) struct Router {
     pub(crate) by_group: PerGroup<GroupState>,
     /// The active data groups, in order.
     active: GroupList,
-    /// The data groups that have an owner on this member, in order.
-    owned: GroupList,
+    /// The data groups that have a leader on this member, in order.
+    led: GroupList,
     /// The members that have, or are to have, the replicas of each data group.
     pub(crate) hosts: BTreeMap<GroupId, Vec<NodeId>>,
-    /// The newest layout of slots, from a replica on this member or from an owner. A group rejects keys that it does not have.
+    /// The newest layout of slots, from a replica on this member or from a leader. A group rejects keys that it does not have.
     pub(crate) layout: Layout,
     /// Follows `layout` and `hosts` within the same step.
     pub(crate) routing: Routing,
@@ -83,34 +83,34 @@ pub(crate) struct GroupState {
     pub(crate) has_begun: bool,
     /// In group 0, whether this member has stopped following the log.
     pub(crate) is_log_interrupted: bool,
-    /// When the group became active, or last had a reachable owner.
+    /// When the group became active, or last had a reachable leader.
     pub(crate) reached_at: Nanos,
     /// Since when an active data group has been without slots and moves.
     pub(crate) unused_since: Option<Nanos>,
-    /// At most one of `uplink` and `owner` is set.
+    /// At most one of `uplink` and `leader` is set.
     pub(crate) uplink: Option<Uplink>,
-    pub(crate) owner: Option<Owner>,
-    /// The owner's links to the other members.
+    pub(crate) local_leader: Option<Leader>,
+    /// The leader's links to the other members.
     pub(crate) downlinks: BTreeMap<NodeId, Link>,
-    /// Links that the owner closed in this term. Reopening one would run its jobs twice.
+    /// Links that the leader closed in this term. Reopening one would run its jobs twice.
     closed_links: BTreeSet<(NodeId, u64)>,
-    /// The slots and owners according to this member's replica.
+    /// The slots and leaders according to this member's replica.
     pub(crate) ownership: Ownership,
 }
 
-/// A member's link to the owner on another member.
+/// A member's link to the leader on another member.
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(crate) node: NodeId,
     pub(crate) link: Link,
-    /// Whether the owner has responded since the link opened or the connection last broke.
+    /// Whether the leader has responded since the link opened or the connection last broke.
     pub(crate) connected: bool,
     pub(crate) stage: UplinkStage,
-    /// Whether the owner reports its ready keys to this member.
+    /// Whether the leader reports its ready keys to this member.
     awaits_keys: bool,
 }
 
-/// The last boundary that an uplink has delivered. A data group's owner gets requests only between the two.
+/// The last boundary that an uplink has delivered. A data group's leader gets requests only between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UplinkStage {
     New,
@@ -133,7 +133,7 @@ impl Router {
     pub(crate) fn new(settings: Settings, time: Reading) -> Self {
         Self {
             by_group: PerGroup::default(),
-            // Owners remember the calls of this member's previous process, and must not confuse them with new ones.
+            // Leaders remember the calls of this member's previous process, and must not confuse them with new ones.
             sequence: settings.seed >> 32,
             settings,
             time,
@@ -142,7 +142,7 @@ impl Router {
             members: Vec::new(),
             awaits_users: false,
             active: GroupList::default(),
-            owned: GroupList::default(),
+            led: GroupList::default(),
             hosts: BTreeMap::new(),
             layout: Layout::default(),
             routing: Routing::default(),
@@ -158,10 +158,10 @@ impl Router {
         self.sequence
     }
 
-    /// The owners on this member.
+    /// The leaders on this member.
     #[inline]
-    pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner> {
-        self.owned_groups().filter_map(|group| self.by_group[group].owner.as_ref())
+    pub(crate) fn local_leaders(&self) -> impl Iterator<Item = &Leader> {
+        self.led_groups().filter_map(|group| self.by_group[group].local_leader.as_ref())
     }
 
     /// Iterates over the active groups.
@@ -169,10 +169,10 @@ impl Router {
         self.active.clone().after_first()
     }
 
-    /// Iterates over the groups that may have an owner on this member.
+    /// Iterates over the groups that may have a leader on this member.
     #[inline]
-    pub(crate) fn owned_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        self.owned.clone().after_first()
+    pub(crate) fn led_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        self.led.clone().after_first()
     }
 
     pub(crate) fn is_active(&self, group: GroupId) -> bool {
@@ -183,10 +183,10 @@ impl Router {
         self.active.set(group, is_active);
     }
 
-    /// Replaces the group's owner on this member, and returns the previous one.
-    pub(crate) fn set_owner(&mut self, group: GroupId, owner: Option<Owner>) -> Option<Owner> {
-        self.owned.set(group, owner.is_some());
-        std::mem::replace(&mut self.by_group[group].owner, owner)
+    /// Replaces the group's leader on this member, and returns the previous one.
+    pub(crate) fn set_local_leader(&mut self, group: GroupId, local_leader: Option<Leader>) -> Option<Leader> {
+        self.led.set(group, local_leader.is_some());
+        std::mem::replace(&mut self.by_group[group].local_leader, local_leader)
     }
 
     /// The group's part of `maxmemory`.
@@ -194,11 +194,11 @@ impl Router {
         self.routing.bytes_max(group, self.settings.maxmemory)
     }
 
-    /// Gives each owner on this member the current settings.
-    pub(crate) fn configure_owners(&mut self) {
-        for group in self.owned_groups() {
-            if let Some(owner) = &mut self.by_group[group].owner {
-                owner.configure(&self.settings);
+    /// Gives each leader on this member the current settings.
+    pub(crate) fn configure_leaders(&mut self) {
+        for group in self.led_groups() {
+            if let Some(leader) = &mut self.by_group[group].local_leader {
+                leader.configure(&self.settings);
             }
         }
     }
@@ -211,15 +211,15 @@ impl Router {
         self.layout.map.sole_group().unwrap_or_else(|| self.layout.map.group_of(slot(key)))
     }
 
-    pub(crate) fn with_owner(&mut self, group: GroupId, work: impl FnOnce(&mut Owner, &Reading)) {
-        if let Some(owner) = &mut self.by_group[group].owner {
-            work(owner, &self.time);
+    pub(crate) fn with_leader(&mut self, group: GroupId, work: impl FnOnce(&mut Leader, &Reading)) {
+        if let Some(leader) = &mut self.by_group[group].local_leader {
+            work(leader, &self.time);
         }
     }
 
-    pub(crate) fn for_each_owner(&mut self, mut work: impl FnMut(&mut Owner, &Reading)) {
-        for group in self.owned_groups() {
-            self.with_owner(group, &mut work);
+    pub(crate) fn for_each_leader(&mut self, mut work: impl FnMut(&mut Leader, &Reading)) {
+        for group in self.led_groups() {
+            self.with_leader(group, &mut work);
         }
     }
 
@@ -240,25 +240,25 @@ impl Router {
     #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self) {
         for group in self.by_group.groups().filter(|group| !self.is_active(*group)) {
-            let GroupState { owner, uplink, .. } = &self.by_group[group];
-            assert!(owner.is_none() && uplink.is_none(), "an inactive group has an owner or a link");
+            let GroupState { local_leader, uplink, .. } = &self.by_group[group];
+            assert!(local_leader.is_none() && uplink.is_none(), "an inactive group has a leader or a link");
         }
         for group in self.groups() {
-            let GroupState { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } =
+            let GroupState { leader, epoch, uplink, local_leader, downlinks, closed_links, ownership, .. } =
                 &self.by_group[group];
             assert!(ownership.layout.version <= self.layout.version, "commands are routed by a stale layout");
-            let Some(owner) = owner else {
-                assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its owner");
+            let Some(local_leader) = local_leader else {
+                assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its leader");
                 continue;
             };
-            assert!(self.owned_groups().any(|owned| owned == group), "an owner is not listed");
-            assert!(uplink.is_none(), "a group has both a local owner and a link to another");
-            assert_eq!(*leader, Some(self.settings.node), "an owner has outlived its leadership");
+            assert!(self.led_groups().any(|led| led == group), "a leader is not listed");
+            assert!(uplink.is_none(), "a group has both a local leader and a link to another");
+            assert_eq!(*leader, Some(self.settings.node), "a leader has outlived its leadership");
             assert!(
                 downlinks.iter().all(|(node, link)| !closed_links.contains(&(*node, link.id))),
                 "a closed link is open"
             );
-            owner.check_invariants(group, *epoch);
+            local_leader.check_invariants(group, *epoch);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Sends messages to owners and members, and monitors the links that carry them.
+//! Sends messages to leaders and members, and monitors the links that carry them.
 //!
-//! An uplink leads from this member to an owner elsewhere, and a downlink from an owner here to another member.
+//! An uplink leads from this member to a leader elsewhere, and a downlink from a leader here to another member.
 //!
 //! Sending only fills a link's buffer. The server calls `flush_links` when it drains its effects, and `tick_links`
 //! every 100 ms.
@@ -11,17 +11,17 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
 use super::{GroupState, Router, Uplink, UplinkStage};
-use crate::leader::owner::{Effect, Stage};
-use crate::messages::{CLOSE_AFTER, Envelope, FIRST_GROUP, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
+use crate::leader::local::{Effect, Stage};
+use crate::messages::{CLOSE_AFTER, Envelope, FIRST_GROUP, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToLeader};
 
 impl Router {
     /// The group's leader, or `None` if a command should wait at this member. A command that was never sent can be
     /// rejected safely, while one that was sent to an unreachable leader has an unknown outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
-        let GroupState { leader, uplink, owner, .. } = &self.by_group[group];
-        let is_connected = match (owner, uplink) {
+        let GroupState { leader, uplink, local_leader, .. } = &self.by_group[group];
+        let is_connected = match (local_leader, uplink) {
             _ if group == FIRST_GROUP => uplink.as_ref().is_none_or(|uplink| uplink.connected),
-            (Some(owner), _) => owner.stage != Stage::Frozen,
+            (Some(local_leader), _) => local_leader.stage != Stage::Frozen,
             (None, Some(uplink)) => uplink.connected && uplink.stage == UplinkStage::Started,
             (None, None) => false,
         };
@@ -32,8 +32,8 @@ impl Router {
         self.by_group[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
     }
 
-    /// How long an owner on another member has sent nothing. While calls wait, it is probed several times a second.
-    pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
+    /// How long a leader on another member has sent nothing. While calls wait, it is probed several times a second.
+    pub(crate) fn leader_silence(&self, group: GroupId) -> Nanos {
         self.by_group[group]
             .uplink
             .as_ref()
@@ -41,7 +41,7 @@ impl Router {
     }
 
     /// Whether the group's changes reach this member, apart from an election. Those of group 0 come from its log and its
-    /// owner, and those of a data group from its owner alone.
+    /// leader, and those of a data group from its leader alone.
     pub(crate) fn is_following(&self, group: GroupId) -> bool {
         let GroupState { is_log_interrupted, reached_at, .. } = self.by_group[group];
         let is_interrupted = if group == FIRST_GROUP {
@@ -49,33 +49,33 @@ impl Router {
         } else {
             self.reachable_leader(group).is_none() && self.time.now.since(reached_at) >= UNREACHABLE_AFTER
         };
-        !is_interrupted && self.owner_silence(group) < CLOSE_AFTER
+        !is_interrupted && self.leader_silence(group) < CLOSE_AFTER
     }
 
-    /// Whether the group's owner has sent its last publication, and each responsive member has what its clients need.
+    /// Whether the group's leader has sent its last publication, and each responsive member has what its clients need.
     pub(crate) fn is_drained(&self, group: GroupId) -> bool {
-        let GroupState { owner: Some(owner), downlinks, .. } = &self.by_group[group] else { return true };
+        let GroupState { local_leader: Some(leader), downlinks, .. } = &self.by_group[group] else { return true };
         let mut responsive =
             downlinks.iter().filter(|(_, link)| self.time.now.since(link.last_received_at) < SUSPECT_AFTER);
         let is_behind = |(node, link): (&NodeId, &Link)| {
             // In a data group, the `End` boundary also tells a member that its remaining requests have not run.
-            let needs_end = group != FIRST_GROUP || owner.has_subscribers_at(*node);
+            let needs_end = group != FIRST_GROUP || leader.has_subscribers_at(*node);
             (link.publication_bytes > 0 && needs_end) || link.has_unacknowledged_reply()
         };
-        owner.has_sent_all_publications() && !responsive.any(is_behind)
+        leader.has_sent_all_publications() && !responsive.any(is_behind)
     }
 
-    /// Sends a message to the group's owner, here or elsewhere. Without an owner it is dropped.
-    pub(crate) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
+    /// Sends a message to the group's leader, here or elsewhere. Without a leader it is dropped.
+    pub(crate) fn send_to_leader(&mut self, group: GroupId, message: ToLeader) {
         self.needs_flush = true;
-        if let Some(owner) = &mut self.by_group[group].owner {
-            owner.receive(&self.time, self.settings.node, message);
+        if let Some(leader) = &mut self.by_group[group].local_leader {
+            leader.receive(&self.time, self.settings.node, message);
         } else if let Some(uplink) = &mut self.by_group[group].uplink {
-            uplink.link.send(&Envelope { to_owner: Some(message), to_clients: None });
+            uplink.link.send(&Envelope { to_leader: Some(message), to_clients: None });
         }
     }
 
-    /// Sends a message of the group's local owner to another member.
+    /// Sends a message of the group's local leader to another member.
     pub(crate) fn send_to_member(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         self.needs_flush = true;
         let Some(link) = self.by_group[group].downlinks.get_mut(&node) else { return };
@@ -88,12 +88,12 @@ impl Router {
             if matches!(message, ToClients::Boundary(_)) {
                 link.probe();
             }
-            link.send(&Envelope { to_owner: None, to_clients: Some(message) });
+            link.send(&Envelope { to_leader: None, to_clients: Some(message) });
         }
-        self.pace_owner(group);
+        self.pace_leader(group);
     }
 
-    /// Sends a message of the group's local owner to all other members.
+    /// Sends a message of the group's local leader to all other members.
     pub(crate) fn broadcast(&mut self, group: GroupId, message: &ToClients) {
         for node in Vec::from_iter(self.by_group[group].downlinks.keys().copied()) {
             self.send_to_member(group, node, message.clone());
@@ -141,7 +141,7 @@ impl Router {
     }
 
     /// Does the periodic work on a group's links: resends, probes, and closing those of dead members. `is_listening` is
-    /// true while clients wait for anything from an owner.
+    /// true while clients wait for anything from a leader.
     pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
         self.needs_flush = true;
         if self.reachable_leader(group).is_some() {
@@ -149,7 +149,7 @@ impl Router {
         }
         if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
             link.tick();
-            // Even an idle link is probed periodically. The owner may have closed it, and could then not pass another
+            // Even an idle link is probed periodically. The leader may have closed it, and could then not pass another
             // member's `CLIENT KILL` on to this one.
             let silence = self.time.now.since(link.last_received_at);
             let is_due = is_listening && (group == FIRST_GROUP || silence >= DATA_PROBE_AFTER);
@@ -158,25 +158,25 @@ impl Router {
             }
         }
 
-        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
+        let GroupState { local_leader: Some(leader), downlinks, .. } = &mut self.by_group[group] else { return };
         let mut dead = Vec::new();
         for (node, link) in downlinks {
             link.tick();
             let silence = self.time.now.since(link.last_received_at);
             // The clients of a dead member may retry elsewhere. A live member resends its jobs.
             if silence >= SUSPECT_AFTER {
-                owner.cancel_member(*node);
+                leader.cancel_member(*node);
             }
             // Silence alone proves nothing, because an idle member is silent too. The link is closed only if the member
             // fails to acknowledge bytes, or has subscribers, for which it would send probes.
-            if silence >= CLOSE_AFTER && (link.is_stalled() || owner.has_subscribers_at(*node)) {
+            if silence >= CLOSE_AFTER && (link.is_stalled() || leader.has_subscribers_at(*node)) {
                 dead.push(*node);
             }
         }
         for node in dead {
             self.close_downlink(group, node, "it timed out");
         }
-        self.pace_owner(group);
+        self.pace_leader(group);
     }
 
     /// Turns what the group's links have to send into effects.
@@ -190,18 +190,18 @@ impl Router {
         }
     }
 
-    /// Reports the backlog of its links to the owner. Neither replies nor publishers may outrun the link to a live
+    /// Reports the backlog of its links to the leader. Neither replies nor publishers may outrun the link to a live
     /// member. A dead member must not stop a publisher.
-    pub(crate) fn pace_owner(&mut self, group: GroupId) {
+    pub(crate) fn pace_leader(&mut self, group: GroupId) {
         let mut living = self.by_group[group]
             .downlinks
             .values()
             .filter(|link| self.time.now.since(link.last_received_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
-        let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
-        owner.set_congested(congested);
+        let GroupState { local_leader: Some(leader), downlinks, .. } = &mut self.by_group[group] else { return };
+        leader.set_congested(congested);
         for (node, link) in downlinks {
-            owner.set_backlog(*node, link.call_bytes());
+            leader.set_backlog(*node, link.call_bytes());
         }
     }
 
@@ -211,26 +211,26 @@ impl Router {
             group = group.0,
             member = node.0,
             reason,
-            "cache owner closed a member's link"
+            "cache leader closed a member's link"
         );
         if let Some(link) = self.by_group[group].downlinks.remove(&node) {
             self.by_group[group].closed_links.insert((node, link.id));
-            self.with_owner(group, |owner, _| owner.forget(node));
+            self.with_leader(group, |leader, _| leader.forget(node));
         }
     }
 }
 
-/// With more publications waiting in a link, the owner closes it.
+/// With more publications waiting in a link, the leader closes it.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
 /// With more publications waiting in a link, `PUBLISH` waits.
 const CONGESTION_BYTES: usize = 8 << 20;
 
-/// The silence after which a listening member probes the owner of a data group, of which there can be hundreds. Several
+/// The silence after which a listening member probes the leader of a data group, of which there can be hundreds. Several
 /// probes fit into [`SUSPECT_AFTER`].
 const DATA_PROBE_AFTER: Nanos = Nanos::from_millis(400);
-/// The silence after which a member probes an owner that it needs nothing from.
+/// The silence after which a member probes a leader that it needs nothing from.
 const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);
-/// How long a data group may be without a reachable owner before its commands are rejected without a wait. An election is
+/// How long a data group may be without a reachable leader before its commands are rejected without a wait. An election is
 /// quicker.
 const UNREACHABLE_AFTER: Nanos = Nanos::from_secs(5);

@@ -1,13 +1,13 @@
 //! Prepares a planned change of term, so that it disconnects no client.
 //!
-//! The owner first finds a successor that is alive and up to date, and serves meanwhile. Then it freezes: it starts no
+//! The leader first finds a successor that is alive and up to date, and serves meanwhile. Then it freezes: it starts no
 //! further job or request. Last, it waits until the members have its last publications and replies.
 //! `Transfers::advance` takes these steps after each event.
 //!
 //! ```text
 //! Input::HandOver ─ ask each candidate ─ one is ready ─ freeze ─ drain ─ Effect::HandedOver
 //! ```
-//! A frozen owner never serves again: if the leadership transfer fails, it requests another. A member is its own
+//! A frozen leader never serves again: if the leadership transfer fails, it requests another. A member is its own
 //! successor if it is about to lead a new term, and then it asks nobody.
 
 use tracing::debug;
@@ -15,12 +15,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::registration::Registration;
 use super::{HandoverEnd, Transfers};
-use crate::leader::owner::{Effect, Stage};
+use crate::leader::local::{Effect, Stage};
 use crate::leader::router::{Router, UplinkStage};
-use crate::messages::{Departure, DurableRequest, ToClients, ToOwner};
+use crate::messages::{Departure, DurableRequest, ToClients, ToLeader};
 use crate::model::partition::StepResult;
 
-/// A handover in progress, on the outgoing owner.
+/// A handover in progress, on the outgoing leader.
 #[derive(Debug)]
 pub(super) struct Handover {
     /// The members that may lead next. The first is being tried.
@@ -32,11 +32,11 @@ pub(super) struct Handover {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    /// The owner is still starting, or is releasing slots.
+    /// The leader is still starting, or is releasing slots.
     Waiting,
     /// The first candidate is asked whether it is ready. It has got the question over this link, if it has one yet.
     Asking { link: Option<u64> },
-    /// The first candidate is the successor, and the owner is frozen.
+    /// The first candidate is the successor, and the leader is frozen.
     Draining,
 }
 
@@ -66,12 +66,12 @@ impl Handover {
         }
     }
 
-    /// Freezes the owner, unless it has never served and so has nothing to deliver.
+    /// Freezes the leader, unless it has never served and so has nothing to deliver.
     fn begin_draining(&mut self, router: &mut Router, group: GroupId) {
         self.enter(Progress::Draining, router.time.now);
-        router.with_owner(group, |owner, time| {
-            if owner.stage == Stage::Serving {
-                owner.freeze(time);
+        router.with_leader(group, |leader, time| {
+            if leader.stage == Stage::Serving {
+                leader.freeze(time);
             }
         });
     }
@@ -80,7 +80,7 @@ impl Handover {
 impl Transfers {
     /// What a member that is stopping still has to wait for.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
-        let has_owner = |group| has_owner_in_use(router, group);
+        let leads = |group| leads_group_in_use(router, group);
         let has_failed =
             |group| matches!(self.successions[group].handed_over, Some(HandoverEnd { has_successor: false, .. }));
         // The successor must commit its registration before it serves, and may need this member's vote for that. So
@@ -94,10 +94,10 @@ impl Transfers {
             Some(HandoverEnd { has_successor: false, .. }) => false,
             _ => self.successions[group].handover.is_some(),
         };
-        let has_only_failed_owners = router.groups().all(|group| !has_owner(group) || has_failed(group));
+        let has_only_failed_leaders = router.groups().all(|group| !leads(group) || has_failed(group));
         if router.groups().any(is_needed) {
             Departure::Busy
-        } else if router.groups().any(has_failed) && has_only_failed_owners {
+        } else if router.groups().any(has_failed) && has_only_failed_leaders {
             Departure::Stranded
         } else {
             Departure::Idle
@@ -112,9 +112,9 @@ impl Transfers {
         }
     }
 
-    /// Starts the handover of term `epoch`. Without an owner in that term, it is done immediately.
+    /// Starts the handover of term `epoch`. Without a leader in that term, it is done immediately.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
-        if has_owner_in_use(router, group) && router.by_group[group].epoch == epoch {
+        if leads_group_in_use(router, group) && router.by_group[group].epoch == epoch {
             debug!(
                 node = router.settings.node.0,
                 group = group.0,
@@ -129,11 +129,11 @@ impl Transfers {
         }
     }
 
-    /// At a candidate, handles the owner's question. It is ready once it has applied all that is committed, and so can
+    /// At a candidate, handles the leader's question. It is ready once it has applied all that is committed, and so can
     /// lead without delay.
     pub(crate) fn on_asked(&mut self, router: &mut Router, group: GroupId) {
         if self.is_stopping {
-            router.send_to_owner(group, ToOwner::Successor(false));
+            router.send_to_leader(group, ToLeader::Successor(false));
         } else {
             self.successions[group].catch_up_call = Some(router.request(group, DurableRequest::CatchUp));
         }
@@ -142,7 +142,7 @@ impl Transfers {
     /// At a candidate, handles the result of a call, which may not be its read.
     pub(super) fn on_caught_up(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
         if self.successions[group].catch_up_call.take_if(|own| *own == call).is_some() {
-            router.send_to_owner(group, ToOwner::Successor(*result == StepResult::Done && !self.is_stopping));
+            router.send_to_leader(group, ToLeader::Successor(*result == StepResult::Done && !self.is_stopping));
         }
     }
 
@@ -181,10 +181,11 @@ impl Transfers {
             }
         }
 
-        let has_served = router.by_group[group].owner.as_ref().is_some_and(|owner| owner.stage != Stage::Starting);
+        let has_served =
+            router.by_group[group].local_leader.as_ref().is_some_and(|leader| leader.stage != Stage::Starting);
         let reason = match handover.progress {
             _ if successor.is_none() => "no candidate is left",
-            Progress::Draining if !has_served => "this owner has never served",
+            Progress::Draining if !has_served => "this leader has never served",
             Progress::Draining if router.is_drained(group) => "the members have the last publications",
             Progress::Draining if now.since(handover.since) >= DRAIN_TIMEOUT => {
                 "the last publications were not delivered in time"
@@ -205,10 +206,11 @@ impl Transfers {
         router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
-    /// Whether the handover should not begin yet. An owner that is starting cannot send its boundaries. And released
-    /// slots are unavailable until their keys have arrived, whose copy the next owner would have to restart.
+    /// Whether the handover should not begin yet. A leader that is starting cannot send its boundaries. And released
+    /// slots are unavailable until their keys have arrived, whose copy the next leader would have to restart.
     fn must_wait(&self, router: &Router, group: GroupId) -> bool {
-        let is_starting = router.by_group[group].owner.as_ref().is_some_and(|owner| owner.stage == Stage::Starting);
+        let is_starting =
+            router.by_group[group].local_leader.as_ref().is_some_and(|leader| leader.stage == Stage::Starting);
         let has_failed = matches!(self.successions[group].registration, Registration::Failed { .. });
         let is_releasing = self.mover.as_ref().is_some_and(|mover| mover.is_releasing(group, &router.layout));
         (is_starting && !has_failed) || is_releasing
@@ -216,14 +218,16 @@ impl Transfers {
 }
 
 /// Whether this member leads the group, and the group has slots or takes part in a move. The other members have no links
-/// to any other owner.
-fn has_owner_in_use(router: &Router, group: GroupId) -> bool {
-    router.is_active(group) && router.by_group[group].owner.is_some() && router.by_group[group].unused_since.is_none()
+/// to any other leader.
+fn leads_group_in_use(router: &Router, group: GroupId) -> bool {
+    router.is_active(group)
+        && router.by_group[group].local_leader.is_some()
+        && router.by_group[group].unused_since.is_none()
 }
 
 /// How long a handover waits for a move or a registration.
 const WAIT_TIMEOUT: Nanos = Nanos::from_secs(20);
 /// How long a candidate may take to respond, and a successor to begin.
 const SUCCESSOR_TIMEOUT: Nanos = Nanos::from_secs(3);
-/// The longest wait for the last publications. The owner serves no commands meanwhile.
+/// The longest wait for the last publications. The leader serves no commands meanwhile.
 const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(1);

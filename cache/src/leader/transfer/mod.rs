@@ -1,6 +1,6 @@
-//! How a group passes from one owner to the next, and slots from one group to another.
+//! How a group passes from one leader to the next, and slots from one group to another.
 //!
-//! A new owner logs a registration before it serves (`registration`). Before a planned change of term, it finds a
+//! A new leader logs a registration before it serves (`registration`). Before a planned change of term, it finds a
 //! successor and delivers its last messages (`handover`). In a slot migration (`mover`), the operator sets the desired
 //! slot map, the goal, in the log of group 0. Each move towards it has five phases, and each phase is logged as a
 //! `Layout`.
@@ -21,7 +21,7 @@ use crate::leader::router::{GroupState, PerGroup, Router};
 use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP};
 use crate::model::partition::{Layout, Ownership, Step, StepResult};
 
-/// The changes of owners and slots in which this member takes part.
+/// The changes of leaders and slots in which this member takes part.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     successions: PerGroup<Succession>,
@@ -29,7 +29,7 @@ pub(crate) struct Transfers {
     is_stopping: bool,
     /// The layout that begins the next move. `None` if the slots match the goal, or a move is in progress.
     plan: Option<Layout>,
-    /// Set while an owner on this member drives a move.
+    /// Set while a leader on this member drives a move.
     mover: Option<Mover>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Transfers {
 #[derive(Debug, Default)]
 struct Succession {
     registration: Registration,
-    /// Set while this member's owner prepares the end of its term.
+    /// Set while this member's leader prepares the end of its term.
     handover: Option<Handover>,
     /// How the last handover ended.
     handed_over: Option<HandoverEnd>,
@@ -85,9 +85,9 @@ impl Transfers {
 
     /// Takes the next step of every transfer. The server calls it after each event.
     pub(crate) fn advance(&mut self, router: &mut Router) {
-        for group in router.owned_groups() {
-            if let GroupState { owner: Some(owner), ownership, .. } = &mut router.by_group[group] {
-                owner.adopt_layout(&ownership.layout);
+        for group in router.led_groups() {
+            if let GroupState { local_leader: Some(leader), ownership, .. } = &mut router.by_group[group] {
+                leader.adopt_layout(&ownership.layout);
             }
             self.successions[group].registration.advance(router, group);
             self.advance_handover(router, group);
@@ -97,7 +97,7 @@ impl Transfers {
 
     /// Gives the data groups that this member leads their slots back, if a forced recovery has lost the entries about them.
     pub(crate) fn repair_layouts(&mut self, router: &mut Router) {
-        for group in router.owned_groups().filter(|group| *group != FIRST_GROUP) {
+        for group in router.led_groups().filter(|group| *group != FIRST_GROUP) {
             let GroupState { has_begun, ownership, .. } = &router.by_group[group];
             if *has_begun
                 && self.successions[group].repair_call.is_none()
@@ -134,8 +134,8 @@ impl Transfers {
     #[cfg(feature = "testing")]
     pub(crate) fn check_invariants(&self, router: &Router) {
         for group in router.groups() {
-            let has_owner = router.by_group[group].owner.is_some();
-            assert!(self.successions[group].handover.is_none() || has_owner, "a handover has outlived its owner");
+            let leads = router.by_group[group].local_leader.is_some();
+            assert!(self.successions[group].handover.is_none() || leads, "a handover has outlived its leader");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! meanwhile, follows after it has stopped. Garbage collection then deletes the source's keys. `Transfers::advance`
 //! calls this file after each event.
 //!
-//! The owner of group 0 plans the move, and the owner of the source does the rest. Each step is a new [`Layout`] in a
+//! The leader of group 0 plans the move, and the leader of the source does the rest. Each step is a new [`Layout`] in a
 //! log:
 //!
 //! ```text
@@ -15,12 +15,12 @@ use tracing::debug;
 use triune_transport::{GroupId, Nanos};
 
 use super::Transfers;
-use crate::leader::owner::Stage;
+use crate::leader::local::Stage;
 use crate::leader::router::Router;
 use crate::messages::{DurableRequest, FIRST_GROUP, TICK};
 use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Step, StepResult};
 
-/// What one owner knows about its attempt at one move.
+/// What one leader knows about its attempt at one move.
 #[derive(Debug, Default)]
 pub(super) struct Mover {
     id: MoveId,
@@ -41,11 +41,11 @@ pub(super) struct Mover {
     has_caught_up: bool,
 }
 
-/// Identifies one owner's attempt at one move.
+/// Identifies one leader's attempt at one move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct MoveId {
     number: u64,
-    /// The group and the term of the owner.
+    /// The group and the term of the leader.
     group: GroupId,
     epoch: u64,
 }
@@ -148,19 +148,20 @@ fn new_stream(router: &mut Router) -> u64 {
 }
 
 impl Transfers {
-    /// Takes the next step of the current move, if this member's owner is the one to take it.
+    /// Takes the next step of the current move, if this member's leader is the one to take it.
     pub(super) fn advance_move(&mut self, router: &mut Router) {
         let layout = &router.layout;
         let moving = layout.moving;
         // The source drives a move that has begun, and group 0 begins the next one.
         let group = if layout.moving.is_some() { layout.source() } else { FIRST_GROUP };
         let id = MoveId { number: layout.move_number(), group, epoch: router.by_group[group].epoch };
-        let is_serving = router.by_group[group].owner.as_ref().is_some_and(|owner| owner.stage == Stage::Serving);
+        let is_serving =
+            router.by_group[group].local_leader.as_ref().is_some_and(|leader| leader.stage == Stage::Serving);
         let is_needed = is_serving && (moving.is_some() || self.plan.is_some());
 
         if let Some(old) = self.mover.take_if(|mover| mover.id != id || !is_needed) {
             let is_complete = old.id.number != id.number || (is_serving && !is_needed);
-            let reason = if is_complete { "it is complete" } else { "another owner takes its next step" };
+            let reason = if is_complete { "it is complete" } else { "another leader takes its next step" };
             debug!(
                 node = router.settings.node.0,
                 move_number = old.id.number,
@@ -215,8 +216,8 @@ impl Transfers {
         let MoveId { number: move_number, group: source, .. } = mover.id;
         let is_leaving = self.successions[source].handover.is_some();
         match layout.phase() {
-            // The source's owner is about to hand over. Slots that it has released must arrive first, so the handover
-            // waits and the move continues. In any other phase, the move waits for the next owner.
+            // The source's leader is about to hand over. Slots that it has released must arrive first, so the handover
+            // waits and the move continues. In any other phase, the move waits for the next leader.
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
             Phase::Acquired if !mover.orphans_deleted => Some(NextStep {

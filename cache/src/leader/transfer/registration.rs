@@ -1,17 +1,17 @@
-//! Numbers a new owner through the log, before it serves.
+//! Numbers a new leader through the log, before it serves.
 //!
-//! Terms have gaps, but these numbers have none. So a member can tell whether the publications of one owner directly
-//! follow those of the last one that it has heard (`owner/publishing.rs`).
+//! Terms have gaps, but these numbers have none. So a member can tell whether the publications of one leader directly
+//! follow those of the last one that it has heard (`local/publishing.rs`).
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos};
 
-use crate::leader::owner::Stage;
+use crate::leader::local::Stage;
 use crate::leader::router::Router;
 use crate::messages::{DurableRequest, TICK};
 use crate::model::partition::{Step, StepResult};
 
-/// The progress of an owner in [`Stage::Starting`].
+/// The progress of a leader in [`Stage::Starting`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Registration {
     #[default]
@@ -23,19 +23,19 @@ pub(super) enum Registration {
 }
 
 impl Registration {
-    /// Sends the step if the group's owner needs it, and has applied the entries of earlier terms.
+    /// Sends the step if the group's leader needs it, and has applied the entries of earlier terms.
     pub(super) fn advance(&mut self, router: &mut Router, group: GroupId) {
-        let Some(owner) = &router.by_group[group].owner else { return };
+        let Some(leader) = &router.by_group[group].local_leader else { return };
         let is_due = match *self {
             Self::Idle => true,
             Self::InFlight(_) => false,
             Self::Failed { retry_at } => retry_at <= router.time.now,
         };
-        if is_due && owner.begun && owner.stage == Stage::Starting {
-            let epoch = owner.epoch;
-            debug!(node = router.settings.node.0, group = group.0, epoch, "registering a new cache owner");
-            // The step is for this term only. If it followed that of the next owner, it would look like a gap.
-            let request = DurableRequest::InTerm(epoch, Box::new(DurableRequest::Step(Step::RegisterOwner(epoch))));
+        if is_due && leader.begun && leader.stage == Stage::Starting {
+            let epoch = leader.epoch;
+            debug!(node = router.settings.node.0, group = group.0, epoch, "registering a new cache leader");
+            // The step is for this term only. If it followed that of the next leader, it would look like a gap.
+            let request = DurableRequest::InTerm(epoch, Box::new(DurableRequest::Step(Step::RegisterLeader(epoch))));
             *self = Self::InFlight(router.request(group, request));
         }
     }
@@ -45,9 +45,9 @@ impl Registration {
         if !matches!(*self, Self::InFlight(own) if own == call) {
             return;
         }
-        if let StepResult::OwnerNumber(number) = *result {
+        if let StepResult::LeaderNumber(number) = *result {
             *self = Self::Idle;
-            router.with_owner(group, |owner, _| owner.start_serving(number));
+            router.with_leader(group, |leader, _| leader.start_serving(number));
         } else {
             *self = Self::Failed { retry_at: router.time.now.after(TICK) };
         }

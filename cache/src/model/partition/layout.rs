@@ -42,7 +42,7 @@ pub enum Phase {
     Acquired,
 }
 
-/// What one group's log says about slots and owners.
+/// What one group's log says about slots and leaders.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Ownership {
     /// The last layout in this group's log. It is behind the cluster's if the later moves were between other groups.
@@ -51,22 +51,22 @@ pub struct Ownership {
     /// In group 0, the map that the moves lead to.
     #[prost(message, required, tag = "2")]
     pub goal: SlotMap,
-    /// Counts the owners that have registered. Unlike terms, it has no gaps.
+    /// Counts the leaders that have registered. Unlike terms, it has no gaps.
     #[prost(uint64, tag = "3")]
-    pub owner_number: u64,
+    pub leader_number: u64,
     /// The term of the last of them.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
 }
 
 impl Ownership {
-    /// Numbers the owner of the term `epoch`. A registration that is retried in the same term gets the same number.
-    pub(crate) fn register_owner(&mut self, epoch: u64) -> u64 {
-        if self.owner_number == 0 || self.epoch != epoch {
+    /// Numbers the leader of the term `epoch`. A registration that is retried in the same term gets the same number.
+    pub(crate) fn register_leader(&mut self, epoch: u64) -> u64 {
+        if self.leader_number == 0 || self.epoch != epoch {
             self.epoch = epoch;
-            self.owner_number += 1;
+            self.leader_number += 1;
         }
-        self.owner_number
+        self.leader_number
     }
 }
 
@@ -131,7 +131,7 @@ impl Layout {
 
     /// Whether the source has released this slot and the move has not ended. Members may disagree about its group then,
     /// so they forward commands instead of replying with `MOVED`. It is false during the copy, which can take long.
-    pub(crate) fn is_changing_owner(&self, slot: u16) -> bool {
+    pub(crate) fn is_changing_group(&self, slot: u16) -> bool {
         matches!(self.phase(), Phase::Released | Phase::Acquired)
             && self.moving.is_some_and(|span| span.slots().contains(&slot))
     }

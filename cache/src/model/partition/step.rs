@@ -1,4 +1,4 @@
-//! The log entries that concern slots and owners.
+//! The log entries that concern slots and leaders.
 //!
 //! The servers propose the steps (`leader/transfer/`), and every replica of the group applies them
 //! (`store/durable/steps.rs`). A move copies its keys as a stream of [`Chunk`]s. All steps are idempotent.
@@ -8,7 +8,7 @@ use prost::{Message, Oneof};
 
 use super::{Layout, SlotMap, Span};
 
-/// One logged change to a group's slots or owner.
+/// One logged change to a group's slots or leader.
 #[derive(Clone, PartialEq, Eq, Oneof)]
 pub enum Step {
     /// In group 0: makes it the goal that these slots belong to this group.
@@ -31,9 +31,9 @@ pub enum Step {
     /// Deletes some keys of slots that the group has released in the move with this number.
     #[prost(uint64, tag = "6")]
     DeleteOrphans(u64),
-    /// Announces the owner of this term, before it serves. The log gives each owner the next number.
+    /// Announces the leader of this term, before it serves. The log gives each leader the next number.
     #[prost(uint64, tag = "7")]
-    RegisterOwner(u64),
+    RegisterLeader(u64),
 }
 
 /// The argument of [`Step::Export`].
@@ -98,8 +98,8 @@ pub enum StepResult {
     Rejected,
     /// The response to [`Step::Export`].
     Chunk(Chunk),
-    /// The response to [`Step::RegisterOwner`] with the number of this owner.
-    OwnerNumber(u64),
+    /// The response to [`Step::RegisterLeader`] with the number of this leader.
+    LeaderNumber(u64),
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -1,6 +1,6 @@
 //! What a connection sends to the log, and what it gets back.
 //!
-//! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. A job for an owner has a
+//! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. A job for a leader has a
 //! batch too. The field numbers are part of the log format.
 
 use bytes::Bytes;

@@ -346,7 +346,7 @@ impl Durable {
     /// change.
     pub fn digest(&self) -> u64 {
         let of_keys = self.lent.as_ref().map_or_else(|| self.keyspace.digest(), |lent| lent.loan.digest());
-        of_keys ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
+        of_keys ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.leader_number
     }
 
     /// Begins to apply an entry, and returns the keyspace for it to change.

@@ -1,4 +1,4 @@
-//! Applies the logged [`Step`]s that move slots and number the owners.
+//! Applies the logged [`Step`]s that move slots and number the leaders.
 //!
 //! In a move, the source group exports its keys as a stream of chunks, and the target imports them. The source then
 //! releases the slots, the last chunk lets the target acquire them, and the source garbage-collects its copies.
@@ -9,7 +9,7 @@
 //! deleted yet.
 //!
 //! The keyspace keeps the progress of a move in its `share`: the position of garbage collection, and the
-//! `import_stream`, which is the stream being imported. A new owner logs a registration, which gives it the next
+//! `import_stream`, which is the stream being imported. A new leader logs a registration, which gives it the next
 //! number. A layout's `home` is the group whose log has it.
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(super) struct SlotRows {
     parts: Vec<Bytes>,
 }
 
-/// The saved slots and owners, with the position of garbage collection and that of the stream being imported.
+/// The saved slots and leaders, with the position of garbage collection and that of the stream being imported.
 #[derive(Clone, PartialEq, Message)]
 struct State {
     #[prost(message, required, tag = "1")]
@@ -43,7 +43,7 @@ struct State {
 }
 
 impl Durable {
-    /// Returns what this group's log says about slots and owners.
+    /// Returns what this group's log says about slots and leaders.
     pub fn ownership(&self) -> &Ownership {
         &self.ownership
     }
@@ -71,8 +71,8 @@ impl Durable {
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
             Step::DeleteOrphans(move_number) => return self.delete_orphans(move_number),
-            Step::RegisterOwner(epoch) => {
-                return StepResult::OwnerNumber(self.ownership.register_owner(epoch));
+            Step::RegisterLeader(epoch) => {
+                return StepResult::LeaderNumber(self.ownership.register_leader(epoch));
             }
         }
         StepResult::Done

@@ -23,7 +23,7 @@ use crate::{Budget, Eviction, Loan, Replies};
 
 /// An operation that has passed its check and has not finished.
 ///
-/// `Expire` has the maximum number of keys to remove, and a `Step` changes slots or their owners.
+/// `Expire` has the maximum number of keys to remove, and a `Step` changes slots or their leaders.
 #[derive(Debug)]
 pub(super) enum Work {
     Batch(Box<BatchExecution>),

@@ -101,7 +101,7 @@ pub enum Event {
     ChangeCount(u64),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
-    /// The group's slots or owners have changed, or the service may not know them yet.
+    /// The group's slots or leaders have changed, or the service may not know them yet.
     Ownership(Box<Ownership>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),

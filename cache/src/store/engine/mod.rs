@@ -101,7 +101,7 @@ pub struct CacheStore {
     routing: Routing,
     /// In a data group: the last [`Event::ChangeCount`].
     reported_changes: u64,
-    /// The slots and owners as last reported to this member's service.
+    /// The slots and leaders as last reported to this member's service.
     announced: Ownership,
     /// At the leader: decides when to log the removal of expired keys.
     active_expiry: ActiveExpiry,
@@ -290,7 +290,7 @@ impl Engine for CacheStore {
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))),
-            // This `Step` changes slots or owners. It is unrelated to the member's `Step::Done` and `Step::Paused`.
+            // This `Step` changes slots or leaders. It is unrelated to the member's `Step::Done` and `Step::Paused`.
             Op::Step(step) => Work::Step { step, stamp, reply_policy },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
@@ -566,7 +566,7 @@ impl CacheStore {
         if self.durable.change_count() != self.reported_changes {
             self.report_change_count(cx);
         }
-        // Slots and owners change only with an `Op::Step`.
+        // Slots and leaders change only with an `Op::Step`.
         if let Some(CacheReply::Step(_)) = answer {
             self.announce(cx);
         }
@@ -593,7 +593,7 @@ impl CacheStore {
         }
     }
 
-    /// Lets the owner of a data group tell whether its notifications continue those of the previous owner.
+    /// Lets the leader of a data group tell whether its notifications continue those of the previous leader.
     fn report_change_count(&mut self, cx: &mut Context<Self>) {
         if self.group != FIRST_GROUP {
             self.reported_changes = self.durable.change_count();
@@ -616,7 +616,7 @@ impl CacheStore {
         }
     }
 
-    /// Notifies the service of the group's slots and owners, if they have changed.
+    /// Notifies the service of the group's slots and leaders, if they have changed.
     fn announce(&mut self, cx: &mut Context<Self>) {
         if self.announced != *self.durable.ownership() {
             self.announced.clone_from(self.durable.ownership());

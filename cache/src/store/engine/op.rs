@@ -28,7 +28,7 @@ pub enum Op {
     Expire(u32),
     /// Sets the eviction policy and deletes keys. The leader proposes it.
     Evict(Eviction),
-    /// Changes slots or owners.
+    /// Changes slots or leaders.
     Step(Step),
 }
 
@@ -125,8 +125,8 @@ impl Operation for Op {
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
             // An import is urgent once the old group has released the slots. They are unavailable until it is complete.
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
-            // An owner needs its number before it serves pub/sub and scripts, which a full disk must not stop.
-            Self::Step(Step::RegisterOwner(_)) => Weight::Essential,
+            // A leader needs its number before it serves pub/sub and scripts, which a full disk must not stop.
+            Self::Step(Step::RegisterLeader(_)) => Weight::Essential,
             // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,

@@ -37,7 +37,7 @@ impl TxnId {
         Self((group.0 as u64) << 48 | number)
     }
 
-    /// The group whose owner runs the scripts.
+    /// The group whose leader runs the scripts.
     pub(crate) const fn group(self) -> GroupId {
         GroupId((self.0 >> 48) as u32)
     }

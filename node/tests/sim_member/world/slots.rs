@@ -84,7 +84,7 @@ impl SlotView {
         match effect {
             Effect::Routing => self.observe_layout(now, layout, counters),
             Effect::Durable(number, group, DurableRequest::InTerm(_, request))
-                if !matches!(**request, DurableRequest::Step(Step::RegisterOwner(_))) =>
+                if !matches!(**request, DurableRequest::Step(Step::RegisterLeader(_))) =>
             {
                 self.requests.insert(*number, *group);
                 counters.add("durable request forwarded", matches!(**request, DurableRequest::Write(_)).into());

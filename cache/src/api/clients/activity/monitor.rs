@@ -4,7 +4,7 @@ use super::redacted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::api::clients::{Clients, SUBSCRIBER_BYTES_MAX};
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::messages::Flow;
 use crate::{Command, Flags};
 

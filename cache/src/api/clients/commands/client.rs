@@ -142,7 +142,7 @@ impl Clients {
     }
 
     /// Returns the lines of the members that respond in time. An operator needs these commands most during an outage,
-    /// so they do not fail without an owner.
+    /// so they do not fail without a leader.
     fn query_other_members(
         &mut self,
         conn: &mut Connection,
@@ -155,9 +155,9 @@ impl Clients {
         }
         let mut request = Vec::new();
         encode_request(&[&[subcommand.as_bytes()], operands].concat(), &mut request);
-        // The command then waits only briefly for the owner.
+        // The command then waits only briefly for the leader.
         conn.pending.optional = true;
-        match self.call_owner(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
+        match self.call_leader(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
             Ok(reply) => Ok(reply.bytes),
             Err(Stop::Wait) => Err(Stop::Wait),
             Err(Stop::Error(_)) => Ok(Bytes::new()),

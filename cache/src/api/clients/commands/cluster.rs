@@ -1,5 +1,5 @@
 //! `CLUSTER`: the topology as Redis Cluster clients see it. Each member that owns slots appears as a master, and the
-//! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their owner at the same
+//! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their leader at the same
 //! moment.
 //!
 //! A member owns the slots of the groups that it leads.

@@ -13,7 +13,7 @@ use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, S
 use crate::api::clients::route::Route;
 use crate::api::clients::route::group_of_keys;
 use crate::api::clients::scripts::has_denied_script;
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::messages::{CommitRequest, FIRST_GROUP, Reply, Status};
 use crate::model::command::slices;
 use crate::model::partition::SlotMap;

@@ -14,9 +14,9 @@ use crate::api::clients::connection::Connection;
 use crate::api::clients::parameters::{PARAMETERS, POLICY, Parameter};
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
-use crate::leader::owner::Effect;
+use crate::leader::local::Effect;
 use crate::leader::router::Router;
-use crate::messages::{ConfigUpdate, Settings, ToClients, ToOwner};
+use crate::messages::{ConfigUpdate, Settings, ToClients, ToLeader};
 use crate::model::error::printable;
 
 /// The values from `CONFIG SET`, by the parameter's canonical name.
@@ -33,10 +33,10 @@ impl ConfigOverrides {
             return;
         }
         if parameter.set(&mut router.settings, &config_update.value).is_ok() {
-            router.configure_owners();
+            router.configure_leaders();
             gossip(router, &config_update);
             self.0.insert(parameter.name(), config_update);
-            for group in router.owned_groups() {
+            for group in router.led_groups() {
                 self.configure_store(router, group);
             }
         }
@@ -88,9 +88,9 @@ impl Clients {
         }
     }
 
-    /// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
+    /// `CONFIG SET`. Like a subscription, it is confirmed once the leaders that can be reached know of it.
     fn config_set(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        // The handler runs again after each owner's response, and must not assign twice. `await_owners` sets
+        // The handler runs again after each leader's response, and must not assign twice. `await_leaders` sets
         // `withholds_output`, so the flag is false only in the first run.
         if conn.multi.is_some() || !conn.pending.withholds_output {
             for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
@@ -105,7 +105,7 @@ impl Clients {
         // Handlers cannot wait inside a transaction. `optional` makes the wait short, and its failure no error.
         if conn.multi.is_none() {
             conn.pending.optional = true;
-            self.await_owners(conn)?;
+            self.await_leaders(conn)?;
         }
         conn.reply().ok();
         Ok(())
@@ -142,7 +142,7 @@ fn validate(
 fn gossip(router: &mut Router, config_update: &ConfigUpdate) {
     for group in router.groups() {
         if router.by_group[group].uplink.is_some() {
-            router.send_to_owner(group, ToOwner::ConfigUpdate(config_update.clone()));
+            router.send_to_leader(group, ToLeader::ConfigUpdate(config_update.clone()));
         }
         router.broadcast(group, &ToClients::ConfigUpdate(config_update.clone()));
     }

@@ -117,7 +117,7 @@ impl Connection {
     }
 }
 
-/// Whether `CLIENT PAUSE WRITE` stops the command. For a script the owner decides, because only it knows the flags.
+/// Whether `CLIENT PAUSE WRITE` stops the command. For a script the leader decides, because only it knows the flags.
 fn may_replicate(command: &Command) -> bool {
     command.is_write() || matches!(command.name, "publish" | "spublish" | "pfcount")
 }

@@ -1,6 +1,6 @@
 //! `INFO` and `MEMORY`. Stats about keys cover the cluster, and stats about clients cover this member.
 //!
-//! The stats of group 0 come from this member's replica. All others are requested from each group's owner.
+//! The stats of group 0 come from this member's replica. All others are requested from each group's leader.
 
 use std::cell::LazyCell;
 use std::fmt::Display;
@@ -229,7 +229,7 @@ impl Clients {
                 ("role", if self.router.is_replica(conn.client.mode) { &"slave" } else { &"master" }),
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
-                ("triune_leader", &u8::from(self.router.owners().next().is_some())),
+                ("triune_leader", &u8::from(self.router.local_leaders().next().is_some())),
                 ("triune_term", &self.router.by_group[FIRST_GROUP].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),

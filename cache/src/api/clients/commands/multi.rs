@@ -261,7 +261,7 @@ impl Clients {
         let map = &self.router.layout.map;
         let (mut plan, commands) = Plan::for_commit(map, conn, multi);
         if !conn.pending.has_run() {
-            // An owner may have run the transaction as a batch before its slots moved. The application would run it
+            // A leader may have run the transaction as a batch before its slots moved. The application would run it
             // again.
             if conn.pending.in_doubt {
                 self.close_in_doubt(conn);
@@ -308,7 +308,7 @@ impl Clients {
         let late_error = match self.run_part(conn, Route::PubSub, &mut plan.pubsub) {
             Err(Stop::Wait) => return Err(Stop::Wait),
             Err(Stop::Error(text)) => text,
-            // The part has run, so a reply can be missing only if the owner does not know the command.
+            // The part has run, so a reply can be missing only if the leader does not know the command.
             Ok(()) => b"UNSUPPORTED the leader of the cache does not support this command".to_vec(),
         };
 

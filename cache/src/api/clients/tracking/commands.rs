@@ -1,6 +1,6 @@
 //! `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
 //!
-//! Owners report changed keys to a member only while it has tracking clients.
+//! Leaders report changed keys to a member only while it has tracking clients.
 
 use bytes::Bytes;
 
@@ -29,7 +29,7 @@ pub(super) struct Options {
 impl Clients {
     /// `CLIENT TRACKING`.
     pub(crate) fn set_tracking(&mut self, conn: &mut Connection, switch: &[u8], options: &[&[u8]]) -> Result<(), Stop> {
-        // The handler runs again after each owner's response, and must not reply twice. `await_owners` sets
+        // The handler runs again after each leader's response, and must not reply twice. `await_leaders` sets
         // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let options = self.parse_tracking_options(options)?;
@@ -43,9 +43,9 @@ impl Clients {
         if conn.multi.is_some() || !self.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
             return Ok(());
         }
-        // A client in broadcast mode may read through any member next, so the owners must report changes by then.
-        // Without an owner, the client drops its cache when the next one is known.
-        self.await_owners(conn)
+        // A client in broadcast mode may read through any member next, so the leaders must report changes by then.
+        // Without a leader, the client drops its cache when the next one is known.
+        self.await_leaders(conn)
     }
 
     fn parse_tracking_options(&self, mut args: &[&[u8]]) -> Result<Options, Stop> {

@@ -1,7 +1,7 @@
 //! Client-side caching: a member notifies its connections when keys that they have read change.
 //!
 //! ```text
-//! a data group's owner ─ Changes ────────┐
+//! a data group's leader ─ Changes ────────┐
 //!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
 //! this member's replica of group 0 ──────┘
 //! ```
@@ -9,7 +9,7 @@
 //! entries in the table.
 //!
 //! A member with trackers subscribes to the names of all changed keys. It sees the keys of group 0 when it
-//! applies that log, and the owners send it all others. Owners and the log know nothing about clients.
+//! applies that log, and the leaders send it all others. Leaders and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
 //! 2. An invalidation that arrives during a read is delivered after the reply. Otherwise the client would drop
@@ -30,7 +30,7 @@ use self::commands::Options;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
-use crate::messages::{Changes, ConnectionId, FIRST_GROUP, ToOwner, TrackerId, for_each_command};
+use crate::messages::{Changes, ConnectionId, FIRST_GROUP, ToLeader, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Command, Flags, Protocol, Writer};
 
 /// The trackers of this member, and what they have read.
@@ -41,7 +41,7 @@ pub(crate) struct Tracking {
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
     /// Invalidations that are delivered at the end of the step, when no reply is half written.
     outbox: Vec<(TrackerId, Invalidation)>,
-    /// Whether this member is subscribed to the owners' changes.
+    /// Whether this member is subscribed to the leaders' changes.
     is_following: bool,
 }
 
@@ -264,11 +264,11 @@ impl Clients {
         !self.tracking.is_empty()
     }
 
-    /// Subscribes to the changes of a data group's new owner, or over a new link. Some may have been lost, so clients drop their
+    /// Subscribes to the changes of a data group's new leader, or over a new link. Some may have been lost, so clients drop their
     /// caches.
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
-            self.router.send_to_owner(group, ToOwner::Follow(true));
+            self.router.send_to_leader(group, ToLeader::Follow(true));
             self.tracking.invalidate_everything();
         }
     }
@@ -291,7 +291,7 @@ impl Clients {
         }
     }
 
-    /// Subscribes to the owners' changes or unsubscribes, as needed.
+    /// Subscribes to the leaders' changes or unsubscribes, as needed.
     fn follow_changes(&mut self) {
         let is_needed = self.has_trackers();
         if self.tracking.is_following == is_needed {
@@ -299,7 +299,7 @@ impl Clients {
         }
         self.tracking.is_following = is_needed;
         for group in self.router.groups().filter(|group| *group != FIRST_GROUP) {
-            self.router.send_to_owner(group, ToOwner::Follow(is_needed));
+            self.router.send_to_leader(group, ToLeader::Follow(is_needed));
         }
     }
 

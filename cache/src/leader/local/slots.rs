@@ -1,6 +1,6 @@
-//! The slots that an owner serves. They decide where a script runs, and which group relays a shard channel.
+//! The slots that a leader serves. They decide where a script runs, and which group relays a shard channel.
 
-use super::Owner;
+use super::Leader;
 use crate::messages::{Job, Reply, Status};
 use crate::model::partition::{Layout, Phase};
 
@@ -13,7 +13,7 @@ pub(super) enum Placement {
     Elsewhere,
 }
 
-impl Owner {
+impl Leader {
     /// Serves the slots of `layout`, which comes from this group's log, unless it is known already.
     pub(crate) fn adopt_layout(&mut self, layout: &Layout) {
         if layout.version > self.layout.version {

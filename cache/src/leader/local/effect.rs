@@ -1,5 +1,5 @@
-//! The effects that a [`Server`](crate::api::server::Server) emits. They are defined here because one can carry an
-//! owner's [`Round`].
+//! The effects that a [`Server`](crate::api::server::Server) emits. They are defined here because one can carry a
+//! leader's [`Round`].
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -27,7 +27,7 @@ pub enum Effect {
     Scripts(Box<Round>),
     /// Cancel this durable, commit or user request. It has no waiter any more.
     Cancel(u64),
-    /// Propose this transaction to the log. It carries the outcome of its scripts. If the owner could not run them, it
+    /// Propose this transaction to the log. It carries the outcome of its scripts. If the leader could not run them, it
     /// has none, and the log rejects it.
     Prepared(TxnId, Txn),
     /// This member leads but has released its lease, as after a failed leadership transfer. Start a new term.
@@ -38,7 +38,7 @@ pub enum Effect {
     Routing,
     /// The result of [`Server::call`](crate::api::server::Server::call) with this number.
     Answer(u64, DurableResult),
-    /// The owner needs its lease, which it gets only on request.
+    /// The leader needs its lease, which it gets only on request.
     Lease(GroupId),
     /// Transfer the leadership of this term to this member. `None` if no candidate is ready for it.
     HandedOver(GroupId, u64, Option<NodeId>),

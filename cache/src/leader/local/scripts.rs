@@ -1,9 +1,9 @@
-//! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits it.
+//! The leader's side of scripts: it gathers jobs into rounds, watches the running one, and commits it.
 //!
 //! A round runs speculatively on the replica's keyspace, and its writes are then logged. The commit conflicts if a key
 //! that the round has read has changed meanwhile, which the store normally prevents.
 //!
-//! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
+//! The leader calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
 //!
 //! ```text
@@ -22,7 +22,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::effect::Effect;
 use super::slots::Placement;
 use super::txn_scripts::ScriptedTxn;
-use super::{Caller, Owner};
+use super::{Caller, Leader};
 use crate::messages::{
     DurableRequest, DurableResult, FIRST_GROUP, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status,
     TICK, for_each_command,
@@ -51,7 +51,7 @@ pub(super) struct Scripts {
     must_flush: bool,
 }
 
-/// What the owner keeps of the running round, to report it as busy or to stop it.
+/// What the leader keeps of the running round, to report it as busy or to stop it.
 #[derive(Debug)]
 struct Watched {
     control: Arc<Control>,
@@ -144,7 +144,7 @@ impl Scripts {
     }
 }
 
-impl Owner {
+impl Leader {
     /// Adds the job to the next round, or returns it if it has to be deferred.
     pub(super) fn gather(&mut self, time: &Reading, arrived: Nanos, node: NodeId, job: Job) -> Option<Job> {
         if let Some(reply) = self.interrupt(time, &job) {
@@ -215,7 +215,7 @@ impl Owner {
         })));
     }
 
-    /// Whether this owner has started `round`. False for the round of an earlier owner.
+    /// Whether this leader has started `round`. False for the round of an earlier leader.
     pub(crate) fn awaits(&self, round: &Round) -> bool {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
@@ -236,7 +236,7 @@ impl Owner {
         }
         match (workspace.commit, workspace.failure) {
             // The messages, which in a data group include keyspace notifications, could no longer be delivered. The
-            // round has changed nothing, so the next owner runs it again.
+            // round has changed nothing, so the next leader runs it again.
             (Some(commit), _)
                 if self.publishing.has_ended && (self.group != FIRST_GROUP || has_publications(&tasks)) =>
             {

@@ -1,27 +1,27 @@
 //! Sends publications to the members, between boundaries that show whether any is missing.
 //!
 //! ```text
-//! owner 7:  Start(7)  a  b  End(7)
-//! owner 8:                          Start(8)  c  d ...
+//! leader 7:  Start(7)  a  b  End(7)
+//! leader 8:                          Start(8)  c  d ...
 //! ```
-//! A link loses nothing, but ends with its term. A member has missed nothing if the `End` of one owner is followed by the
-//! `Start` of the owner with the next number. In any other case it disconnects its subscribers.
+//! A link loses nothing, but ends with its term. A member has missed nothing if the `End` of one leader is followed by the
+//! `Start` of the leader with the next number. In any other case it disconnects its subscribers.
 //!
-//! 1. After `Start`, a member gets every publication of this owner that matches its subscriptions. A backlog keeps them
+//! 1. After `Start`, a member gets every publication of this leader that matches its subscriptions. A backlog keeps them
 //!    for the members that have not registered yet.
 //! 2. No command whose publications would follow `End` takes effect.
-//! 3. A member that has neither the reply to a job nor `End` resends the job to the next owner, although other members
+//! 3. A member that has neither the reply to a job nor `End` resends the job to the next leader, although other members
 //!    may have both its messages and `End`. So `Repeat` precedes the messages of such a job, and no connection gets one
 //!    twice.
 //!
-//! A planned handover waits for `End` to arrive, so it disconnects no subscriber. An owner that crashes sends none.
+//! A planned handover waits for `End` to arrive, so it disconnects no subscriber. A leader that crashes sends none.
 
 use std::collections::BTreeSet;
 use std::mem;
 
 use triune_transport::NodeId;
 
-use super::Owner;
+use super::Leader;
 use crate::messages::{Boundary, BoundaryKind, Publication, ToClients};
 
 #[derive(Debug, Default)]
@@ -32,10 +32,10 @@ pub(super) struct Publishing {
     started: BTreeSet<NodeId>,
     /// The members for which `backlog` is kept.
     awaited: BTreeSet<NodeId>,
-    /// All publications of this owner, while any member is awaited.
+    /// All publications of this leader, while any member is awaited.
     backlog: Vec<Publication>,
     backlog_bytes: usize,
-    /// Whether this owner has published what an earlier one may have published too.
+    /// Whether this leader has published what an earlier one may have published too.
     has_repeated: bool,
     pub(super) has_ended: bool,
 }
@@ -73,7 +73,7 @@ impl Publishing {
     }
 }
 
-impl Owner {
+impl Leader {
     /// Whether `End` has been sent.
     pub(crate) fn has_sent_all_publications(&self) -> bool {
         self.publishing.has_ended && self.outbox.is_empty()
@@ -121,7 +121,7 @@ impl Owner {
 
     /// Sends the start and the backlog to the members that have just registered.
     pub(super) fn start_publishing(&mut self) {
-        if self.publishing.registered.is_empty() || self.owner_number.is_none() {
+        if self.publishing.registered.is_empty() || self.leader_number.is_none() {
             return;
         }
         for node in mem::take(&mut self.publishing.registered) {
@@ -164,10 +164,10 @@ impl Owner {
 
     /// A boundary needs no lease.
     fn send_boundary(&mut self, node: NodeId, kind: BoundaryKind) {
-        let owner_number = self.owner_number.unwrap_or_default();
+        let leader_number = self.leader_number.unwrap_or_default();
         let change_count =
             if kind == BoundaryKind::End { self.forwarded.change_count } else { self.forwarded.first_change_count };
-        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), owner_number, change_count })));
+        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), leader_number, change_count })));
     }
 }
 

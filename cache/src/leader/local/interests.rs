@@ -1,6 +1,6 @@
-//! The owner's side of pub/sub: subscriber counts by member, channel and pattern.
+//! The leader's side of pub/sub: subscriber counts by member, channel and pattern.
 //!
-//! Members report each change of their counts to the owner. Every message passes through the owner, so all subscribers
+//! Members report each change of their counts to the leader. Every message passes through the leader, so all subscribers
 //! see the same order and `PUBLISH` can count them.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! What a group's owner does besides replicating the log. It relays pub/sub and schedules scripts, for one term. In a
+//! What a group's leader does besides replicating the log. It relays pub/sub and schedules scripts, for one term. In a
 //! data group, it also makes the other members' requests to the log (`forwarded.rs`).
 //!
 //! ```text
@@ -7,12 +7,12 @@
 //!       deferred
 //! ```
 //!
-//! A job is deferred if it cannot run yet. The server calls [`Owner::run`] after every event. In the code, `epoch` is
+//! A job is deferred if it cannot run yet. The server calls [`Leader::run`] after every event. In the code, `epoch` is
 //! the term.
 //!
 //! 1. A job runs only under the lease, after this member has applied all entries of earlier terms.
 //! 2. Its reply and its messages are sent only if the lease is still valid afterwards. Leases do not overlap, so no
-//!    later owner can have published anything.
+//!    later leader can have published anything.
 
 mod backpressure;
 mod client_lists;
@@ -44,7 +44,7 @@ use self::scripts::Scripts;
 use self::slots::Placement;
 use crate::messages::{
     Action, CLOSE_AFTER, Clock, FIRST_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
-    ToClients, ToOwner, TxnId, for_each_command, reply_bytes_max,
+    ToClients, ToLeader, TxnId, for_each_command, reply_bytes_max,
 };
 use crate::model::partition::{Layout, SlotSet};
 use crate::store::txn::Txn;
@@ -52,7 +52,7 @@ use crate::{Batch, Command, Protocol, Writer};
 
 /// One group's subscriptions and scripts in one term, and the jobs that wait for them.
 #[derive(Debug)]
-pub(crate) struct Owner {
+pub(crate) struct Leader {
     /// This member.
     node: NodeId,
     group: GroupId,
@@ -60,9 +60,9 @@ pub(crate) struct Owner {
     /// Whether this member has applied all entries of earlier terms.
     pub(crate) begun: bool,
     pub(crate) stage: Stage,
-    /// This owner's number in its group, once the log has assigned it. The numbers have no gaps, so they show
-    /// whether another owner has published in between.
-    owner_number: Option<u64>,
+    /// This leader's number in its group, once the log has assigned it. The numbers have no gaps, so they show
+    /// whether another leader has published in between.
+    leader_number: Option<u64>,
     /// The last layout of slots in this group's log.
     layout: Layout,
     /// The slots that `layout` gives this group. `None` represents all.
@@ -100,10 +100,10 @@ pub(crate) struct Owner {
     outbox: Vec<(NodeId, ToClients)>,
 }
 
-/// Where an owner is in its term. It only moves forward.
+/// Where a leader is in its term. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The log has not numbered this owner yet.
+    /// The log has not numbered this leader yet.
     Starting,
     Serving,
     /// A handover has begun, so no further job or request starts.
@@ -121,8 +121,8 @@ enum Task {
     Scripts(TxnId, Txn),
 }
 
-impl Owner {
-    /// Creates an owner in [`Stage::Starting`]. `others` are the other members, whose subscriptions it waits for.
+impl Leader {
+    /// Creates a leader in [`Stage::Starting`]. `others` are the other members, whose subscriptions it waits for.
     pub(crate) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let layout = Layout::default();
         Self {
@@ -131,7 +131,7 @@ impl Owner {
             epoch,
             begun: false,
             stage: Stage::Starting,
-            owner_number: None,
+            leader_number: None,
             slots: layout.map.slots_of(group).unless_all(),
             layout,
             is_used: false,
@@ -166,7 +166,7 @@ impl Owner {
             node = self.node.0,
             group = self.group.0,
             epoch = self.epoch,
-            "cache owner starting; all entries of earlier terms are applied"
+            "cache leader starting; all entries of earlier terms are applied"
         );
         self.begun = true;
         self.had_lease_at = time.now;
@@ -174,15 +174,15 @@ impl Owner {
     }
 
     /// Ends [`Stage::Starting`] with the number that the log has assigned.
-    pub(crate) fn start_serving(&mut self, owner_number: u64) {
+    pub(crate) fn start_serving(&mut self, leader_number: u64) {
         debug!(
             node = self.node.0,
             group = self.group.0,
             epoch = self.epoch,
-            owner_number,
-            "cache owner started serving"
+            leader_number,
+            "cache leader started serving"
         );
-        self.owner_number = Some(owner_number);
+        self.leader_number = Some(leader_number);
         self.stage = Stage::Serving;
         self.retry_deferred();
     }
@@ -193,7 +193,7 @@ impl Owner {
             node = self.node.0,
             group = self.group.0,
             epoch = self.epoch,
-            "cache owner stopped serving for its handover"
+            "cache leader stopped serving for its handover"
         );
         self.stage = Stage::Frozen;
         self.had_lease_at = time.now;
@@ -201,7 +201,7 @@ impl Owner {
 
     /// Ends the term. Returns the last messages, which tell the members what has not run.
     pub(crate) fn end(mut self, reason: &str) -> Vec<(NodeId, ToClients)> {
-        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "cache owner stopped");
+        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "cache leader stopped");
         self.cancel(..);
         self.end_publishing();
         self.outbox
@@ -230,9 +230,9 @@ impl Owner {
     }
 
     /// Handles a message from a member, which may be this one.
-    pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
+    pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToLeader) {
         match message {
-            ToOwner::Job(job) => match job.action() {
+            ToLeader::Job(job) => match job.action() {
                 // A member that opens its link sends its subscriptions, and then a barrier. So they are complete now.
                 Action::Barrier => {
                     let was_absent = self.absent.remove(&from);
@@ -246,13 +246,13 @@ impl Owner {
                 Action::ClientList => self.begin_client_list(time.now, (from, job.call), job.batch.commands),
                 Action::Read | Action::Write => self.queue.push_back((time.now, Task::Job(from, job))),
             },
-            ToOwner::Request(request) => self.forwarded.queue.push_back((from, request)),
-            ToOwner::AwaitKeys(awaits_keys) => self.forwarded.set_awaits_keys(from, awaits_keys),
-            ToOwner::Follow(has_trackers) => self.forwarded.set_has_trackers(from, has_trackers),
-            ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
-            ToOwner::Interest(interest) => self.interests.set(from, &interest),
-            ToOwner::ClientList(answer) => self.on_client_list_response(time.now, from, &answer),
-            ToOwner::ConfigUpdate(_) | ToOwner::Successor(_) => unreachable!("the server handles it"),
+            ToLeader::Request(request) => self.forwarded.queue.push_back((from, request)),
+            ToLeader::AwaitKeys(awaits_keys) => self.forwarded.set_awaits_keys(from, awaits_keys),
+            ToLeader::Follow(has_trackers) => self.forwarded.set_has_trackers(from, has_trackers),
+            ToLeader::Cancel(call) => self.cancel((from, call)..=(from, call)),
+            ToLeader::Interest(interest) => self.interests.set(from, &interest),
+            ToLeader::ClientList(answer) => self.on_client_list_response(time.now, from, &answer),
+            ToLeader::ConfigUpdate(_) | ToLeader::Successor(_) => unreachable!("the server handles it"),
         }
     }
 
@@ -328,7 +328,7 @@ impl Owner {
             self.resign_if_stuck(&clock.read(), effects);
         }
 
-        // A frozen owner still sends the results of the jobs that have run.
+        // A frozen leader still sends the results of the jobs that have run.
         if !self.unconfirmed.is_empty() && self.stage != Stage::Starting && self.has_lease(&clock.read()) {
             self.outbox.append(&mut self.unconfirmed);
         }
@@ -336,7 +336,7 @@ impl Owner {
         if self.stage == Stage::Frozen && self.absent.is_empty() {
             self.end_publishing();
         }
-        // A member may learn of the next term before this owner ends, and would then have to assume that its jobs have
+        // A member may learn of the next term before this leader ends, and would then have to assume that its jobs have
         // run. It sends none again after a data group's `End`.
         if self.publishing.has_ended && self.group != FIRST_GROUP {
             self.cancel(..);
@@ -430,7 +430,7 @@ impl Owner {
         }
     }
 
-    /// Whether work waits for the lease. A frozen owner also blocks the slots that move in or out, so it always counts.
+    /// Whether work waits for the lease. A frozen leader also blocks the slots that move in or out, so it always counts.
     fn needs_lease(&self) -> bool {
         !self.deferred.is_empty() || self.stage == Stage::Frozen
     }
@@ -444,13 +444,13 @@ impl Owner {
                 node = self.node.0,
                 group = self.group.0,
                 epoch = self.epoch,
-                "cache owner released its lease but its term goes on; resigning"
+                "cache leader released its lease but its term goes on; resigning"
             );
             effects.push(Effect::Resign(self.group));
         }
     }
 
-    /// Whether this member has not released its lease. Even an expired one counts. A frozen owner has released it.
+    /// Whether this member has not released its lease. Even an expired one counts. A frozen leader has released it.
     fn keeps_lease(&self, time: &Reading) -> bool {
         time.lease(self.group).is_some() && self.stage != Stage::Frozen
     }
@@ -475,8 +475,8 @@ impl Owner {
     }
 }
 
-/// How long a new owner defers `PUBLISH` for a member that may be down.
+/// How long a new leader defers `PUBLISH` for a member that may be down.
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
-/// How long an owner without a lease waits before it requests a new term. It releases the lease for a leadership
+/// How long a leader without a lease waits before it requests a new term. It releases the lease for a leadership
 /// transfer, and a transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

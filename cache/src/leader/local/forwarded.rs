@@ -1,12 +1,12 @@
-//! A data group's owner makes the requests of the members that do not lead the group.
+//! A data group's leader makes the requests of the members that do not lead the group.
 //!
-//! Most members have no replica of a data group. So they forward their durable requests to the owner, which makes them as
-//! calls to its own member. In the other direction, the owner passes on what its replica applies: keys that have become
+//! Most members have no replica of a data group. So they forward their durable requests to the leader, which makes them as
+//! calls to its own member. In the other direction, the leader passes on what its replica applies: keys that have become
 //! ready, invalidations and keyspace notifications. All of these share the link, so a member gets the consequences of an
 //! entry before its result, as it does from its own replica of group 0.
 //!
 //! 1. A forwarded request is proposed in this term or not at all.
-//! 2. The owner sends its `End` boundary only while no request runs, and starts none afterwards. So a request that has no
+//! 2. The leader sends its `End` boundary only while no request runs, and starts none afterwards. So a request that has no
 //!    response at `End` has not run, and a planned change of leader leaves no outcome unknown.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,13 +15,13 @@ use std::ops::RangeBounds;
 
 use triune_transport::NodeId;
 
-use super::{Caller, Owner, Stage};
+use super::{Caller, Leader, Stage};
 use crate::messages::{
     Changes, DurableRequest, DurableResult, Publication, ReadyKeys, Request, Response, ToClients, publications,
 };
 use crate::{ChangedKeys, EventClasses, ReadyKey};
 
-/// The durable requests at a data group's owner.
+/// The durable requests at a data group's leader.
 #[derive(Debug, Default)]
 pub(super) struct Forwarded {
     /// The requests that have not started. Bounded by the connections of the members.
@@ -66,8 +66,8 @@ impl Forwarded {
     }
 }
 
-impl Owner {
-    /// Whether a durable request may start. The finish of a transaction passes a frozen owner, so that its keys
+impl Leader {
+    /// Whether a durable request may start. The finish of a transaction passes a frozen leader, so that its keys
     /// do not stay locked during the change of term.
     pub(crate) fn accepts_request(&self, is_finish: bool) -> bool {
         self.stage != Stage::Frozen || (is_finish && !self.publishing.has_ended)
@@ -137,7 +137,7 @@ impl Owner {
 
     /// Passes the changes of an entry on to subscribers and tracking clients, also to those of this member.
     pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys, events: EventClasses) {
-        // The previous owner has sent the notifications of its term, and the next one may send those after the end. If
+        // The previous leader has sent the notifications of its term, and the next one may send those after the end. If
         // one is missing, the counts of changes in their boundaries differ.
         if self.begun && !self.publishing.has_ended {
             for publication in publications(mem::take(&mut keys.notifications), events) {

@@ -13,14 +13,14 @@
 use triune_transport::Nanos;
 
 use super::effect::Effect;
-use super::{Owner, Stage};
+use super::{Leader, Stage};
 use crate::messages::{Context, DurableRequest, Job, Reading, Status, TICK, TxnId};
 use crate::model::error::Error;
 use crate::scripting::runtime::Control;
 use crate::scripting::{Task, Workspace};
 use crate::store::txn::{SpeculativeResult, Txn};
 
-/// The transaction that has the owner's next round, or has had the last.
+/// The transaction that has the leader's next round, or has had the last.
 #[derive(Debug)]
 pub(super) enum ScriptedTxn {
     Running { id: TxnId, txn: Box<Txn>, stopwatch: Stopwatch },
@@ -37,7 +37,7 @@ pub(super) struct Stopwatch {
 impl Stopwatch {
     /// Counts the time since the last call if a script is running, and stops one that is over the limit.
     pub(super) fn enforce_limit(&mut self, now: Nanos, control: &Control) {
-        // The owner checks at least once per tick. A longer gap is a pause of the process, for which a SQL source must
+        // The leader checks at least once per tick. A longer gap is a pause of the process, for which a SQL source must
         // not reject a transaction.
         let elapsed = now.since(self.read_at).min(TICK);
         self.read_at = now;
@@ -50,7 +50,7 @@ impl Stopwatch {
     }
 }
 
-impl Owner {
+impl Leader {
     /// Queues a transaction whose scripts are to run.
     pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
         // A request that arrives before this member has applied the earlier terms is left over from one of them.
@@ -84,7 +84,7 @@ impl Owner {
             return None;
         };
 
-        // The round needs no lease: if the entry commits, it precedes everything that a later owner does.
+        // The round needs no lease: if the entry commits, it precedes everything that a later leader does.
         let context = Context {
             rules: scripts.rules.clone(),
             is_cluster: scripts.is_cluster,

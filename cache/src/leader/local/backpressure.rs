@@ -1,12 +1,12 @@
-//! Keeps an owner from producing replies and publications faster than its links send them.
+//! Keeps a leader from producing replies and publications faster than its links send them.
 //!
-//! The router reports the backlog of each link. While a member's backlog is full, the owner defers its jobs.
+//! The router reports the backlog of each link. While a member's backlog is full, the leader defers its jobs.
 
 use std::collections::BTreeMap;
 
 use triune_transport::NodeId;
 
-use super::Owner;
+use super::Leader;
 use crate::messages::LINK_BYTES_MAX;
 
 /// The bytes of the replies that each member has not received yet.
@@ -23,7 +23,7 @@ impl Backlogs {
     }
 }
 
-impl Owner {
+impl Leader {
     /// Records the bytes queued in the link to `node`. Its jobs run again once the link has space.
     pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
         let was_full = self.backlogs.is_full(node);

@@ -1,6 +1,6 @@
 //! Fans `CLIENT LIST` and `CLIENT KILL` out to the other members, and merges their responses.
 //!
-//! Members have links only to owners, not to each other. So the client's member sends the command to the owner of group
+//! Members have links only to leaders, not to each other. So the client's member sends the command to the leader of group
 //! 0, which queries all other members, and replies when all have responded or timed out. It needs no lease, because the
 //! reply reveals no key.
 
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Caller, Owner};
+use super::{Caller, Leader};
 use crate::messages::{ClientListQuery, ClientListResponse, Reply, ToClients};
 
 /// The queries that wait for the responses of members.
@@ -30,7 +30,7 @@ struct OpenQuery {
     until: Nanos,
 }
 
-impl Owner {
+impl Leader {
     pub(super) fn begin_client_list(&mut self, now: Nanos, caller: Caller, request: Bytes) {
         let ClientListQueries { linked, open, last_number } = &mut self.client_lists;
         *last_number += 1;
@@ -38,7 +38,7 @@ impl Owner {
         let mut awaited: BTreeSet<_> = linked.iter().copied().chain([self.node]).collect();
         awaited.remove(&caller.0);
         self.outbox.extend(awaited.iter().map(|node| (*node, ToClients::ClientList(query.clone()))));
-        // Shortly after an election, the members in `absent` have no link to this owner yet. The query waits for them
+        // Shortly after an election, the members in `absent` have no link to this leader yet. The query waits for them
         // too, and `add_to_client_lists` queries each when its link opens.
         awaited.extend(&self.absent);
         open.insert(*last_number, OpenQuery { caller, query, awaited, lines: Vec::new(), until: now.after(WAIT) });

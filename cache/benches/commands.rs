@@ -5,8 +5,8 @@
 use std::hint::black_box;
 
 use criterion::Criterion;
+use triune_cache::internal::{Command, Protocol, Writer, encode_request};
 use triune_cache::testing::{Call, Keyspace, Parser};
-use triune_cache::{Command, Protocol, Writer, encode_request};
 use triune_sim::Rng;
 
 const KEYS: u64 = 1_000_000;

@@ -65,52 +65,33 @@
 
 mod api;
 mod client;
+#[doc(hidden)]
+pub mod internal;
 mod leader;
 mod messages;
 pub mod migrate;
 mod model;
 mod scripting;
-#[doc(hidden)]
-pub mod store;
+mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[doc(hidden)]
-pub mod txn;
-
-/// Redis' access control lists: which commands a user may run, on which keys and channels.
-#[doc(hidden)]
-pub mod acl {
-    pub use crate::model::acl::{Grant, RuleError, Rules};
-}
 
 pub use api::config;
-#[doc(hidden)]
-pub use api::service;
-#[doc(inline)]
 pub use api::service::Port;
 pub use client::{Cache, Client, add, listen, listen_on};
 pub use messages::Mode;
 pub(crate) use model::command::Call;
-#[doc(hidden)]
-pub use model::command::{Command, Flags};
+pub(crate) use model::command::{Command, Flags};
 pub use model::databases::DATABASES;
-#[doc(hidden)]
-pub use model::error::Error as CommandError;
 pub(crate) use model::glob::glob_match;
-#[doc(hidden)]
-pub use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, Stats, Watch};
+pub(crate) use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, Stats, Watch};
 pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
 pub(crate) use model::number::parse_int;
-#[doc(hidden)]
-pub use model::partition;
-#[doc(hidden)]
-pub use model::publication::Publication;
+pub(crate) use model::publication::Publication;
 pub(crate) use model::resp::Parser;
-#[doc(hidden)]
-pub use model::resp::{Protocol, Splices, Writer, encode_request};
+pub(crate) use model::resp::{Protocol, Splices, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
-#[doc(hidden)]
-pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
+pub(crate) use store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
 pub use triune_listener as listener;
 pub use triune_member as member;
 pub use triune_member::{DecodeError, Error, ErrorKind, codec};

@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use triune_cache::testing::{Call, Keyspace, Parser};
-//! use triune_cache::{Command, Protocol, Writer};
+//! use triune_cache::internal::{Command, Protocol, Writer};
 //!
 //! let mut keyspace = Keyspace::new(7); // Use a secret random seed in a server.
 //! let (mut parser, mut replies) = (Parser::default(), Vec::new());

@@ -17,13 +17,14 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use triune_cache::codec::Raw;
 use triune_cache::config::{MemoryLimit, Settings};
+use triune_cache::internal;
+use triune_cache::internal::store::limits;
 use triune_cache::listener::Listeners;
 use triune_cache::listener::login::Verifiers as _;
 use triune_cache::member::BoxError;
 use triune_cache::member::api::Call;
 use triune_cache::member::host::{Host, LocalCluster};
 use triune_cache::member::users::{Op, Password};
-use triune_cache::store::limits;
 use triune_cache::{Cache, Client, DecodeError, Error, ErrorKind};
 use triune_sim::cancel_at;
 
@@ -315,7 +316,7 @@ async fn a_stalled_write_is_withdrawn_when_its_caller_has_gone() {
     let stalled = stalled_write(&client, "k").await;
     stalled.abort();
     assert!(stalled.await.is_err());
-    client.settle().await.unwrap();
+    internal::settle(&client).await.unwrap();
     assert_eq!(redis(&client, "CLIENT UNPAUSE; SET later 1; EXISTS n:k").await, "+OK +OK :0");
     cluster.stop().await;
 }
@@ -367,7 +368,7 @@ async fn every_member_serves_across_a_partition_and_a_crash() {
     until(async || majority.set("k", &2).await.is_ok()).await;
     assert_eq!(kind(minority.get("k").await), ErrorKind::Unavailable);
     until(async || kind(minority.set("k", &3).await) == ErrorKind::Unavailable).await;
-    cluster.client(isolated).settle().await.unwrap();
+    internal::settle(&cluster.client(isolated)).await.unwrap();
     cluster.heal();
     let healed = numbers(&cluster.client(isolated), 0);
     until(async || healed.set("later", &1).await.is_ok()).await;
@@ -476,10 +477,10 @@ async fn wrong_settings_are_errors() {
     let cluster = LocalCluster::start_with(1, |_| {}, setup).await.unwrap();
     let client = cluster.client(0);
     assert_eq!(kind(numbers(&client, 16).get(1).await), ErrorKind::Invalid);
-    assert_eq!(kind(numbers(&client, 16).remove_step(1)), ErrorKind::Invalid);
+    assert_eq!(kind(internal::remove_step(&numbers(&client, 16), 1)), ErrorKind::Invalid);
     let expired = numbers(&client, 0).ttl(Duration::ZERO);
     assert_eq!(kind(expired.set(1, &1).await), ErrorKind::Invalid);
-    assert_eq!(kind(expired.set_step(1, &1)), ErrorKind::Invalid);
+    assert_eq!(kind(internal::set_step(&expired, 1, &1)), ErrorKind::Invalid);
     assert_eq!(kind(expired.get_or_load(1, || found(1)).await), ErrorKind::Invalid);
     for (key, load_time) in [(1, Duration::ZERO), (2, Duration::MAX)] {
         let extreme = numbers(&client.timeout(Duration::MAX), 0).load_time(load_time);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use triune_cache::service::Survey;
+use triune_cache::internal::service::Survey;
 use triune_member::Topology;
 use triune_member::system::MemberRecord;
 

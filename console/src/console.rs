@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use triune_cache::service::CacheService;
+use triune_cache::internal::service::CacheService;
 use triune_listener::Listeners;
 use triune_member::api::RequestError;
 use triune_member::host::Host;

@@ -3,7 +3,7 @@
 //! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
 //! becomes an event. So changing numbers belong in the advice.
 
-use triune_cache::store::limits::MARK_BYTES;
+use triune_cache::internal::store::limits::MARK_BYTES;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::memory;
 use triune_member::limits::{Level, Usage};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join3};
 use parking_lot::Mutex;
-use triune_cache::service::CacheService;
+use triune_cache::internal::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
 use triune_member::api::{self, Consistency, RequestError, Status};

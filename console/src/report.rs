@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use triune_cache::service::Survey;
+use triune_cache::internal::service::Survey;
 
 use crate::archive::Archive;
 use crate::commits::CommitCounts;

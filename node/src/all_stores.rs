@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tonic::{Request, Status};
-use triune_cache::service::CacheService;
+use triune_cache::internal::service::CacheService;
 use triune_console::Console;
 use triune_kv::internal::api::{CallOptions, EtcdApi, Extension, Responses};
 use triune_kv::internal::mvcc::{TxnOp, TxnResult};

@@ -52,8 +52,8 @@ pub(crate) fn list() -> StoreList {
     StoreList::default()
         .with::<triune_kv::internal::store::KvStore>(Default::default())
         .with::<triune_mq::internal::store::MqStore>(Default::default())
-        .with::<triune_cache::store::CacheStore>(Default::default())
-        .with::<triune_cache::store::CacheDecisions>(())
+        .with::<triune_cache::internal::store::CacheStore>(Default::default())
+        .with::<triune_cache::internal::store::CacheDecisions>(())
         .with::<triune_txn::global::Cursors>(())
         .with::<triune_txn::source::SourceStore>(())
         .with::<Plain<triune_listener::requests::AuditStore>>(())
@@ -65,7 +65,7 @@ pub(crate) fn limits() -> impl Iterator<Item = &'static Limit> {
         triune_member::limits::ALL,
         triune_listener::limits::ALL,
         triune_kv::internal::store::limits::ALL,
-        triune_cache::store::limits::ALL,
+        triune_cache::internal::store::limits::ALL,
         triune_mq::internal::store::limits::ALL,
         triune_txn::global::limits::ALL,
     ];

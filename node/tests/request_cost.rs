@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
 
-use triune_cache::partition::{Ownership, StepResult};
+use triune_cache::internal::partition::{Ownership, StepResult};
 use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };

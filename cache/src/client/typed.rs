@@ -104,15 +104,13 @@ impl Client {
         self.service().connect(self.caller.session.client(), ClientKind::Embedded)
     }
 
-    #[doc(hidden)]
-    pub fn service(&self) -> &CacheService {
+    pub(crate) fn service(&self) -> &CacheService {
         self.caller.service()
     }
 
     /// Waits for the writes that were dropped or have timed out, so that a transaction cannot overtake them. It returns
     /// immediately if there are none.
-    #[doc(hidden)]
-    pub fn settle(&self) -> BoxFuture<'_, Result<(), Error>> {
+    pub(crate) fn settle(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(self.caller.settle())
     }
 }
@@ -160,8 +158,7 @@ impl<T, C> Cache<T, C> {
     }
 
     /// Returns [`Self::remove`] as a step of a transaction.
-    #[doc(hidden)]
-    pub fn remove_step(&self, key: impl Display) -> Result<Step, Error> {
+    pub(crate) fn remove_step(&self, key: impl Display) -> Result<Step, Error> {
         Ok(Step::delete(self.namespace.database, self.namespace.key(&key)?.into()))
     }
 }
@@ -246,8 +243,7 @@ impl<T, C: Codec<T>> Cache<T, C> {
     }
 
     /// Returns [`Self::set`] as a step of a transaction.
-    #[doc(hidden)]
-    pub fn set_step(&self, key: impl Display, value: &T) -> Result<Step, Error> {
+    pub(crate) fn set_step(&self, key: impl Display, value: &T) -> Result<Step, Error> {
         let key = self.namespace.key(&key)?;
         let value = C::encode(value).map_err(Error::encode)?;
         Ok(Step::set(self.namespace.database, key.into(), value, self.namespace.ttl_ms()?))

@@ -264,7 +264,7 @@ pub struct CommitRequest {
     pub tracker: Option<u64>,
     /// Data commands, scripts and the commands of other stores, each with the database that is selected for it.
     pub commands: Vec<(u8, Vec<Bytes>)>,
-    /// The value for [`Txn::allow_scripts`](crate::txn::Txn::allow_scripts). `None` if no command is a script.
+    /// The value for [`Txn::allow_scripts`](crate::store::txn::Txn::allow_scripts). `None` if no command is a script.
     pub scripts: Option<Box<Scripts>>,
 }
 

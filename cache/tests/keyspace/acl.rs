@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use triune_cache::Command;
-use triune_cache::acl::Rules;
+use triune_cache::internal::Command;
+use triune_cache::internal::acl::Rules;
 use triune_cache::testing::acl::{User, Users};
 use triune_cache::testing::server::{
     self, Clock, ConnectionId, Effect, Input, Reading, Server, UserRequest, UserResult,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use triune_cache::Batch;
+use triune_cache::internal::Batch;
 use triune_cache::testing::ReplyPolicy;
 use triune_sim::Rng;
 

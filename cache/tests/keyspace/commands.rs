@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::Protocol;
+use triune_cache::internal::Protocol;
 
 use crate::Client;
 

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
+use triune_cache::internal::{Batch, Budget, Command, End, Protocol, Writer};
 use triune_cache::testing::{BatchExecution, Call, CallOrigin, Draft, Durable, ReplyPolicy, Stamp, estimate};
-use triune_cache::{Batch, Budget, Command, End, Protocol, Writer};
 
 use crate::costs::allocated_bytes;
 use crate::durable::{STAMP, batch};

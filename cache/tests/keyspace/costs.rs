@@ -4,7 +4,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-use triune_cache::Batch;
+use triune_cache::internal::Batch;
 use triune_cache::testing::{Durable, ReplyPolicy};
 
 use crate::durable::{STAMP, batch};

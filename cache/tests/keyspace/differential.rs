@@ -9,8 +9,8 @@ use std::os::unix::net::UnixStream;
 use std::process::{self, Child, Stdio};
 use std::time::UNIX_EPOCH;
 
+use triune_cache::internal::{Batch, Command, Flags, Protocol};
 use triune_cache::testing::{ReplyPolicy, Stamp};
-use triune_cache::{Batch, Command, Flags, Protocol};
 
 use crate::durable::Replica;
 use crate::grammar::Grammar;

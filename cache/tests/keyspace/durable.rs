@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use triune_cache::internal::{Batch, Budget, End, ReadSet, Watch};
 use triune_cache::testing::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, End, ReadSet, Watch};
 use triune_sim::Rng;
 
 use crate::grammar::Grammar;

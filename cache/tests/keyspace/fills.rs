@@ -1,9 +1,9 @@
 //! Fill tokens. `tests/server/` has the clients that wait for them.
 
-use triune_cache::acl::Rules;
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::txn::{Step, Txn};
+use triune_cache::internal::{Batch, Budget, End, Replies};
 use triune_cache::testing::{BatchExecution, Durable, ReplyPolicy, Stamp};
-use triune_cache::txn::{Step, Txn};
-use triune_cache::{Batch, Budget, End, Replies};
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::{loans, readable};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use triune_cache::internal::{Batch, End};
 use triune_cache::testing::{DeadRows, Draft, Loader, ReplyPolicy};
-use triune_cache::{Batch, End};
 use triune_sim::Rng;
 
 use crate::durable::{Replica, STAMP, batch};

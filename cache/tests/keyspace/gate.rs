@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use triune_cache::store::{CacheReply, CacheStore, Input, Limits, LoanControl, Op, Query};
+use triune_cache::internal::store::{CacheReply, CacheStore, Input, Limits, LoanControl, Op, Query};
+use triune_cache::internal::txn::Txn;
+use triune_cache::internal::{Batch, End};
 use triune_cache::testing::{Draft, Interruption};
-use triune_cache::txn::Txn;
-use triune_cache::{Batch, End};
 use triune_member::api::CommandId;
 use triune_member::store::{
     Context, Effect, Engine as _, Job, LeaderState as _, LocalWork as _, Origin, Preconditions as _, Setup, Step,

@@ -1,7 +1,7 @@
 //! A short request must not multiply the work or the memory that one value takes.
 
+use triune_cache::internal::{Batch, Budget};
 use triune_cache::testing::{BatchExecution, ReplyPolicy};
-use triune_cache::{Batch, Budget};
 
 use super::Client;
 use crate::durable::{Replica, STAMP, batch};

@@ -1,7 +1,7 @@
 //! Commands on a lent keyspace: they leave no trace, and their commit does what they did.
 
+use triune_cache::internal::{Batch, Budget, Command, End, Loan, Protocol, Writer};
 use triune_cache::testing::{Call, CallOrigin, Draft, Interruption, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, Command, End, Loan, Protocol, Writer};
 use triune_sim::Rng;
 
 use crate::durable::{Replica, STAMP, batch};

@@ -22,8 +22,8 @@ mod sockets;
 mod txn;
 mod work;
 
+use triune_cache::internal::{Command, Protocol, Writer, encode_request};
 use triune_cache::testing::{Call, Keyspace, Outcome};
-use triune_cache::{Command, Protocol, Writer, encode_request};
 
 /// A keyspace with the state of one connection.
 struct Client {

@@ -1,9 +1,9 @@
 //! `INVALIDATE`, and the life of the values that follow it. `tests/server/` has failovers and slot migrations.
 
 use bytes::Bytes;
-use triune_cache::acl::Rules;
-use triune_cache::txn::{Step, Txn};
-use triune_cache::{Batch, End, MarkLimits};
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::txn::{Step, Txn};
+use triune_cache::internal::{Batch, End, MarkLimits};
 
 use crate::Client;
 use crate::durable::{Replica, STAMP, batch};

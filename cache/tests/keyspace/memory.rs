@@ -1,7 +1,8 @@
 //! Byte accounting, `maxmemory` and eviction.
 
+use triune_cache::Policy;
+use triune_cache::internal::Batch;
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Policy};
 
 use crate::durable::{STAMP, batch};
 use crate::grammar::Grammar;

@@ -7,7 +7,7 @@ use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use triune_cache::{Command, Flags};
+use triune_cache::internal::{Command, Flags};
 use triune_sim::Rng;
 
 use crate::differential::{Leeway, Redis, read_reply, strings};

@@ -1,11 +1,11 @@
 //! The cache's part of a transaction across stores or groups.
 
 use bytes::Bytes;
-use triune_cache::partition::SlotMap;
+use triune_cache::internal::partition::SlotMap;
+use triune_cache::internal::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
+use triune_cache::internal::{Batch, Budget, End};
 use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::testing::{Durable, Stamp};
-use triune_cache::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
-use triune_cache::{Batch, Budget, End};
 use triune_sim::Rng;
 use triune_transport::GroupId;
 

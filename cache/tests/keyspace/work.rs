@@ -1,7 +1,8 @@
 //! A replica takes little time for any entry: it rejects long writes, and leaves deletions and reads for later.
 
+use triune_cache::Policy;
+use triune_cache::internal::{Batch, Budget, End, Replies, Watch};
 use triune_cache::testing::{BatchExecution, BatchOutcome, DeadRows, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
 
 use crate::durable::{Replica, STAMP, batch};
 use crate::readable;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use triune_cache::acl::{Grant, Rules};
+use triune_cache::Mode;
+use triune_cache::internal::acl::{Grant, Rules};
+use triune_cache::internal::{Command, Flags};
 use triune_cache::testing::acl::{Subject, Subjects, User, Users};
 use triune_cache::testing::server::{Client, Effect, Input, UserRequest, UserResult};
-use triune_cache::{Command, Flags, Mode};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, Conn};

@@ -1,7 +1,8 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
+use triune_cache::Mode;
+use triune_cache::internal::Command;
 use triune_cache::testing::server::{Effect, Input, Member, Server, Settings};
-use triune_cache::{Command, Mode};
 use triune_transport::NodeId;
 
 use crate::cluster::{Cluster, Conn, FIRST_GROUP, Node, TestClock, id};
@@ -101,7 +102,7 @@ fn a_monitor_sees_no_password_and_is_closed_if_it_does_not_read() {
     call(&mut cluster, conn, "GET \"\\n\";AUTH secret");
     cluster.expect(monitor, r#"+1000.000000 [0 ] "GET" "\n" +1000.000000 [0 ] "AUTH" "(redacted)""#);
     let mut request = Vec::new();
-    triune_cache::encode_request(&[b"SET", b"k", &vec![0; 1 << 20]], &mut request);
+    triune_cache::internal::encode_request(&[b"SET", b"k", &vec![0; 1 << 20]], &mut request);
     (0..8).for_each(|_| cluster.send_bytes(conn, &request));
     cluster.expect(monitor, "CLOSED");
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use triune_cache::Mode;
-use triune_cache::partition::{Ownership, Step, StepResult};
+use triune_cache::internal::partition::{Ownership, Step, StepResult};
 use triune_cache::testing::server::{
     Client, Clock, ConnectionId, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Member, Reading, Server,
     Settings,

@@ -1,7 +1,8 @@
 //! Commands in a healthy cluster, at the leader and at the other members.
 
+use triune_cache::Mode;
+use triune_cache::internal::{Command, End, ReadyKey, Replies};
 use triune_cache::testing::server::{DurableResult, Effect, Input, UserResult};
-use triune_cache::{Command, End, Mode, ReadyKey, Replies};
 use triune_sim::Rng;
 
 use crate::cluster::{Cluster, FIRST_GROUP};
@@ -89,7 +90,7 @@ fn a_client_that_does_not_read_gets_bounded_output() {
     }
     cluster.send(subscriber, "SUBSCRIBE ch");
     let mut publish = Vec::new();
-    triune_cache::encode_request(&[b"PUBLISH", b"ch", &vec![0; 1 << 20]], &mut publish);
+    triune_cache::internal::encode_request(&[b"PUBLISH", b"ch", &vec![0; 1 << 20]], &mut publish);
     cluster.send_bytes(client, &publish.repeat(34));
     cluster.expect(subscriber, "CLOSED");
     assert!(cluster.output(client).ends_with(":1 :0"));
@@ -100,7 +101,7 @@ fn a_bulk_load_is_read_no_faster_than_the_log_takes_it() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     let mut set = Vec::new();
-    triune_cache::encode_request(&[b"SET", b"k", &vec![0; 600_000]], &mut set);
+    triune_cache::internal::encode_request(&[b"SET", b"k", &vec![0; 600_000]], &mut set);
     cluster.send_bytes(conn, &set.repeat(3));
     assert_eq!(cluster.output(conn), "PAUSED");
     cluster.expect(conn, "+OK +OK +OK");
@@ -179,7 +180,7 @@ fn a_publisher_waits_for_a_slow_link() {
     let [publisher, subscriber] = [0, 1].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
     let mut publish = Vec::new();
-    triune_cache::encode_request(&[b"PUBLISH", b"ch", &vec![0; 5 << 20]], &mut publish);
+    triune_cache::internal::encode_request(&[b"PUBLISH", b"ch", &vec![0; 5 << 20]], &mut publish);
     cluster.send_bytes(publisher, &publish.repeat(3));
     assert_eq!(cluster.output(publisher), ":1 :1");
     cluster.expect(publisher, ":1");

@@ -1,9 +1,10 @@
 //! Transactions that go to the application, which the test simulates.
 
 use bytes::Bytes;
+use triune_cache::Mode;
+use triune_cache::internal::txn::{Step, Txn};
+use triune_cache::internal::{End, Replies};
 use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input};
-use triune_cache::txn::{Step, Txn};
-use triune_cache::{End, Mode, Replies};
 
 use crate::access::user;
 use crate::cluster::{Cluster, Conn, start};

@@ -1,7 +1,8 @@
 //! Leases, elections and broken links, one rule in each test.
 
+use triune_cache::Mode;
+use triune_cache::internal::{End, Replies};
 use triune_cache::testing::server::{DurableResult, Effect, Input};
-use triune_cache::{End, Mode, Replies};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST_GROUP, id};

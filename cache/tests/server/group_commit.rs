@@ -1,8 +1,8 @@
 //! Pipelines of several connections in one request.
 
+use triune_cache::internal::{Batch, Budget, End, Replies, Splices};
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, End, Replies, Splices};
 
 use crate::cluster::{Cluster, Conn};
 

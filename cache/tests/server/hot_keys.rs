@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use triune_cache::internal::{Batch, Budget, Replies};
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{BatchExecution, Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Budget, Replies};
 use triune_sim::Rng;
 
 use crate::cluster::{Cluster, Conn, FIRST_GROUP};

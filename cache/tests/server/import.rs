@@ -11,14 +11,15 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
+use triune_cache::config;
+use triune_cache::internal::encode_request;
+use triune_cache::internal::store::limits;
 use triune_cache::listener::blocking::Endpoint;
 use triune_cache::listener::{self, Listeners};
 use triune_cache::member::host::{Host, Running, Settings};
 use triune_cache::member::transport::mem::MemNetwork;
 use triune_cache::migrate::{Error, Event, Existing, Import, Server, Summary};
-use triune_cache::store::limits;
 use triune_cache::testing::Parser;
-use triune_cache::{config, encode_request};
 
 #[test]
 fn a_change_of_database_costs_no_round_trip() {

@@ -1,9 +1,9 @@
 //! The log of group 0, as one replica that all members share.
 
+use triune_cache::internal::txn::{StepResult, Txn};
+use triune_cache::internal::{Batch, Budget, ChangedKeys, ReadyKey};
 use triune_cache::testing::server::{DurableRequest, DurableResult, Input};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::txn::{StepResult, Txn};
-use triune_cache::{Batch, Budget, ChangedKeys, ReadyKey};
 use triune_transport::Nanos;
 
 use crate::cluster::FIRST_GROUP;

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use triune_cache::internal::{Splices, encode_request};
 use triune_cache::testing::server::{Flow, Input, MemoryUsage, Settings};
-use triune_cache::{Splices, encode_request};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 

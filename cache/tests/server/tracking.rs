@@ -113,7 +113,7 @@ fn prefixes_and_deferred_invalidations_are_bounded() {
 
 fn set_long_key(cluster: &mut Cluster, writer: Conn, length: usize) {
     let mut request = Vec::new();
-    triune_cache::encode_request(&[b"SET", &vec![b'x'; length], b"1"], &mut request);
+    triune_cache::internal::encode_request(&[b"SET", &vec![b'x'; length], b"1"], &mut request);
     cluster.send_bytes(writer, &request);
     cluster.expect(writer, "+OK");
 }

@@ -23,7 +23,7 @@ use axum::http::header;
 use axum::response::Response;
 use axum::routing::get;
 use maud::PreEscaped;
-use triune_cache::service::CacheService;
+use triune_cache::internal::service::CacheService;
 use triune_listener::login::Logins;
 use triune_mq::internal::api::Inspector;
 use triune_txn::source::Sources;

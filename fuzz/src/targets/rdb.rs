@@ -1,7 +1,7 @@
 //! The payload of `RESTORE`, to which the target adds the version and the checksum, and the files of an import.
 
+use triune_cache::internal::{Batch, encode_request};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
-use triune_cache::{Batch, encode_request};
 
 use super::cap::Cap;
 use super::resp::{FILL, reloaded};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_cache::acl::Rules;
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::{Batch, Command, encode_request};
 use triune_cache::testing::{Durable, Loader, Parser, ProtocolError, ReplyPolicy, Stamp};
-use triune_cache::{Batch, Command, encode_request};
 
 use super::cap::Cap;
 

@@ -2,13 +2,13 @@
 
 use std::cell::RefCell;
 
-use triune_cache::partition::{Ownership, StepResult};
+use triune_cache::internal::partition::{Ownership, StepResult};
+use triune_cache::internal::{Budget, encode_request};
 use triune_cache::testing::Durable;
 use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, ScriptHost, Server, ServerCommand,
     Settings,
 };
-use triune_cache::{Budget, encode_request};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 /// JSON that was decoded and can be encoded must decode again. The text for patterns is short, which bounds backtracking.

@@ -1,8 +1,8 @@
 //! The logged steps of a slot move.
 
 use bytes::Bytes;
-use triune_cache::Batch;
-use triune_cache::partition::{SlotMap, Step};
+use triune_cache::internal::Batch;
+use triune_cache::internal::partition::{SlotMap, Step};
 use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::time::Instant;
-use triune_cache::{Cache, txn as cache_txn};
+use triune_cache::Cache;
+use triune_cache::internal::txn as cache_txn;
 use triune_kv::internal::mvcc::{self, DeleteRangeOp, PutOp};
 use triune_kv::internal::store::Sequence;
 use triune_kv::{Entry, Kv, Lock};
@@ -148,12 +149,12 @@ impl Txn {
 
     /// Writes a key of the cache, with the handle's TTL.
     pub fn set<T, C: Codec<T>>(self, cache: &Cache<T, C>, key: impl Display, value: &T) -> Self {
-        self.write_cache(cache.set_step(key, value))
+        self.write_cache(triune_cache::internal::set_step(cache, key, value))
     }
 
     /// Removes a key of the cache, if it exists.
     pub fn remove<T, C>(self, cache: &Cache<T, C>, key: impl Display) -> Self {
-        self.write_cache(cache.remove_step(key))
+        self.write_cache(triune_cache::internal::remove_step(cache, key))
     }
 
     /// Appends a record without a key. Such records are distributed over the partitions round-robin.
@@ -219,7 +220,7 @@ impl Txn {
         let began = Instant::now();
         if transaction.get::<cache_txn::Txn>().is_some() {
             // A dropped write may still be queued for the cache's thread. It must not take effect after this one.
-            self.cache.timeout(time_left).settle().await?;
+            triune_cache::internal::settle(&self.cache.timeout(time_left)).await?;
         }
         let time_left = time_left.saturating_sub(began.elapsed());
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tonic::Status;
-use triune_cache::txn as cache_txn;
+use triune_cache::internal::txn as cache_txn;
 use triune_kv::internal::api::{CallOptions, EtcdApi, key_of};
 use triune_kv::internal::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,

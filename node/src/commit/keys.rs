@@ -14,7 +14,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use triune_cache::DATABASES;
-use triune_cache::txn::{self as cache_txn, Step, Test};
+use triune_cache::internal::txn::{self as cache_txn, Step, Test};
 use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
 use triune_kv::internal::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 use triune_member::api::RequestError;

@@ -23,8 +23,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use tonic::Status;
-use triune_cache::service::{self as cache_service, Exec, ExecError};
-use triune_cache::{store as cache_store, txn as cache_txn};
+use triune_cache::internal::service::{self as cache_service, Exec, ExecError};
+use triune_cache::internal::{store as cache_store, txn as cache_txn};
 use triune_kv::internal::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::internal::mvcc::{TxnOp, TxnResult};
 use triune_kv::internal::store::KvError;

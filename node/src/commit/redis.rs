@@ -14,9 +14,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use triune_cache::service::Exec;
-use triune_cache::txn as cache_txn;
-use triune_cache::{Protocol, Writer};
+use triune_cache::internal::service::Exec;
+use triune_cache::internal::{Protocol, Writer, txn as cache_txn};
 use triune_kv::internal::mvcc::{
     Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, OpResult, PutOp, RangeOp, Request,
 };

@@ -1,7 +1,7 @@
 //! Both grammars: splitting a transaction by store, and merging the responses.
 
-use triune_cache::store as cache;
-use triune_cache::txn::{Step, StepResult, Test};
+use triune_cache::internal::store as cache;
+use triune_cache::internal::txn::{Step, StepResult, Test};
 use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
 use triune_kv::internal::mvcc::{KeyValue, OpResult, PutResult, Request};
 use triune_kv::internal::store as kv;

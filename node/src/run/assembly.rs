@@ -131,7 +131,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     let mq = add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
     let AllStores { etcd_extension, admin, commits } =
-        all_stores::connect(host, listeners, config, cache.service().clone());
+        all_stores::connect(host, listeners, config, triune_cache::internal::service_of(&cache).clone());
     api_of(&kv).set_extension(host, etcd_extension);
     all_stores::audit_first_start(host, listeners)?;
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use triune_cache::Command;
-use triune_cache::acl::Rules;
-use triune_cache::service::Exec;
-use triune_cache::store::rules_of;
-use triune_cache::txn::Scripts;
+use triune_cache::internal::Command;
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::service::Exec;
+use triune_cache::internal::store::rules_of;
+use triune_cache::internal::txn::Scripts;
 use triune_listener::login::Logins;
 use triune_listener::requests::{self, AuditKind, Caller, Name, Record, Recorder, Subject, TraceContext};
 use triune_member::api::{Call as MemberCall, RequestError};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use triune_cache::partition::{Span, Step};
-use triune_cache::store::{self as cache_store, CacheReply, CacheStore};
+use triune_cache::internal::partition::{Span, Step};
+use triune_cache::internal::store::{self as cache_store, CacheReply, CacheStore};
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
 use triune_member::api::{Call, Consistency};
 use triune_member::placement::FIRST_DATA_GROUP;

@@ -1,6 +1,6 @@
 //! When a member flushes, and what it does if its store file is slower than its log.
 
-use triune_cache::{Batch, store as cache};
+use triune_cache::internal::{Batch, store as cache};
 use triune_kv::internal::mvcc::CompactOp;
 use triune_kv::internal::store as kv;
 use triune_member::api::Call;

@@ -1,6 +1,6 @@
 //! Checks leadership, service to clients and leases while a member is much slower than the others.
 
-use triune_cache::{Batch, Budget, store as cache};
+use triune_cache::internal::{Batch, Budget, store as cache};
 use triune_consensus::{MachineInput, Role};
 use triune_kv::internal::store::{self as kv, KvReply, StreamId, WatchRequest};
 use triune_member::ProtocolKind;

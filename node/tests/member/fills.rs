@@ -1,8 +1,8 @@
 //! Fill tokens, through failovers, restarts and snapshots.
 
-use triune_cache::Batch;
-use triune_cache::store::{CacheReply, Op, Query};
-use triune_cache::txn::{Step, Txn};
+use triune_cache::internal::Batch;
+use triune_cache::internal::store::{CacheReply, Op, Query};
+use triune_cache::internal::txn::{Step, Txn};
 use triune_member::api::{Call, Consistency};
 use triune_member::testing::MemberLimits;
 

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow::Break;
 
-use triune_cache::partition::Ownership;
+use triune_cache::internal::partition::Ownership;
 use triune_cache::testing::hosting::DurableCall;
 use triune_cache::testing::server::{Client, Clock, Effect, Flow, Input, Reading, Server, Settings};
 use triune_consensus::MachineInput;
@@ -26,7 +26,7 @@ impl Clock for Now {
 /// A cluster of distant members, in which each has opened its session.
 fn distant(protocols: Protocols) -> Cluster {
     let mut limits = Limits::default();
-    limits.stores.cache.turn_budget = triune_cache::Budget(20_000_000);
+    limits.stores.cache.turn_budget = triune_cache::internal::Budget(20_000_000);
     let mut c = Cluster::with_protocols(3, limits, 10_000, protocols);
     c.latency = Nanos(ROUND_TRIP.0 / 2);
     c.settle();

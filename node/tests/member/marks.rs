@@ -1,6 +1,6 @@
 //! The marks of invalidated keys, through failovers, restarts and snapshots.
 
-use triune_cache::store::limits::INVALIDATION_WINDOW_MS;
+use triune_cache::internal::store::limits::INVALIDATION_WINDOW_MS;
 use triune_member::testing::MemberLimits;
 
 use super::fills::run;

@@ -1,8 +1,9 @@
 //! The memory of data groups: where they may move, and which of them a member stops while it is short.
 
-use triune_cache::partition::{Layout, Span, Step};
-use triune_cache::store::Op;
-use triune_cache::{Batch, SLOTS};
+use triune_cache::SLOTS;
+use triune_cache::internal::Batch;
+use triune_cache::internal::partition::{Layout, Span, Step};
+use triune_cache::internal::store::Op;
 use triune_consensus::{MachineInput, Role};
 use triune_member::api::{self, Call, FIRST_GROUP, Request, RequestError};
 use triune_member::limits::memory::{MemoryBudget, MemoryUse};

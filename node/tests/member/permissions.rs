@@ -1,7 +1,7 @@
 //! The permissions that a call needs, and the moment at which they are checked.
 
-use triune_cache::store as cache;
-use triune_cache::txn::{Step, Txn};
+use triune_cache::internal::store as cache;
+use triune_cache::internal::txn::{Step, Txn};
 use triune_consensus::MachineInput;
 use triune_kv::internal::{mvcc, store as kv};
 use triune_member::api::Consistency;

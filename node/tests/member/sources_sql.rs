@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use triune_cache::Command;
+use triune_cache::internal::Command;
 
 #[test]
 fn the_migration_allows_exactly_the_data_commands_that_write_and_publish() {

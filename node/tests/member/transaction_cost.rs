@@ -3,7 +3,7 @@
 //! The workload is a shop's order: a compare, a new key, a cache entry and a record.
 
 use bytes::Bytes;
-use triune_cache::txn as cache_txn;
+use triune_cache::internal::txn as cache_txn;
 use triune_kv::internal::mvcc;
 use triune_member::api::Call;
 use triune_txn::global::Participant as _;

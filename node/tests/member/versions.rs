@@ -143,10 +143,10 @@ fn every_new_operation_and_table_has_a_cluster_version() {
     let stores = [
         operations::<SystemStore>,
         operations::<triune_kv::internal::store::KvStore>,
-        operations::<triune_cache::store::CacheStore>,
+        operations::<triune_cache::internal::store::CacheStore>,
         operations::<triune_mq::internal::store::MqStore>,
         operations::<triune_txn::global::Cursors>,
-        operations::<triune_cache::store::CacheDecisions>,
+        operations::<triune_cache::internal::store::CacheDecisions>,
     ];
     for (number, since) in stores.into_iter().flat_map(|list| list()) {
         let oldest = OLDEST_OPERATIONS.iter().any(|range| range.contains(&number)).then_some(ClusterVersion::OLDEST);
@@ -163,7 +163,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
     assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 16, "members of two releases could not connect");
-    assert_eq!(triune_cache::Batch::REVISION, 9, "log a new revision only from a new cluster version on");
+    assert_eq!(triune_cache::internal::Batch::REVISION, 9, "log a new revision only from a new cluster version on");
 }
 
 /// The numbers that a store knows, each with its version if an operation without fields is valid.

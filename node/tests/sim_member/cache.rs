@@ -17,8 +17,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::store::{CacheReply, Op, Query};
-use triune_cache::{Batch, End, ReadSet, Replies, Watch};
+use triune_cache::internal::store::{CacheReply, Op, Query};
+use triune_cache::internal::{Batch, End, ReadSet, Replies, Watch};
 use triune_consensus::Role;
 use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
 use triune_member::store::Ops;

@@ -6,8 +6,8 @@
 //! 1. The results of a chain ascend.
 //! 2. No write succeeds behind one that was never applied, or whose outcome is unknown.
 
-use triune_cache::Batch;
-use triune_cache::store::{CacheReply, Op};
+use triune_cache::internal::Batch;
+use triune_cache::internal::store::{CacheReply, Op};
 use triune_member::api::{Call, FIRST_GROUP, RequestError, RequestId};
 use triune_member::store::Ops;
 use triune_sim::Counters;

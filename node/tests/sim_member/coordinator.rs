@@ -1,9 +1,9 @@
 //! The coordinator of one `MSET` across two data groups. The test plays the groups, for the cases that no checker sees.
 
-use triune_cache::acl::Rules;
-use triune_cache::partition::Routing;
-use triune_cache::store::{CacheReply, Op};
-use triune_cache::txn::{Step, Txn};
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::partition::Routing;
+use triune_cache::internal::store::{CacheReply, Op};
+use triune_cache::internal::txn::{Step, Txn};
 use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::Ops;
 use triune_transport::{GroupId, Nanos};

@@ -251,7 +251,7 @@ impl Node {
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
-            list.cache.turn_budget = triune_cache::Budget(4_000);
+            list.cache.turn_budget = triune_cache::internal::Budget(4_000);
         }
         // The stores of a data group get their settings from the list that reads their rows.
         self.files.list = list.list();

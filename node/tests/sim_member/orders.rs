@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_cache::store as cache;
-use triune_cache::txn::{Step, Txn};
+use triune_cache::internal::store as cache;
+use triune_cache::internal::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::internal::{mvcc, store as kv};
 use triune_member::api::{Call, Consistency, FIRST_GROUP, Output, Request, RequestError, RequestId};
@@ -279,8 +279,11 @@ fn topic(order: u64) -> String {
 }
 
 fn queries(order: u64) -> [Query; 3] {
-    let batch =
-        triune_cache::Batch { db: DB.into(), commands: format!("EXISTS o{order}\n").into(), ..Default::default() };
+    let batch = triune_cache::internal::Batch {
+        db: DB.into(),
+        commands: format!("EXISTS o{order}\n").into(),
+        ..Default::default()
+    };
     [
         kv::Query::Range(mvcc::RangeOp { key: key(order), ..Default::default() }).erase(),
         cache::Query::Batch { batch, now_ms: 0 }.erase(),

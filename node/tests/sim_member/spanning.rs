@@ -17,9 +17,9 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_cache::partition::{self, SlotMap, Span};
-use triune_cache::store::Op;
-use triune_cache::txn::{Compare, Step, Test, Txn};
+use triune_cache::internal::partition::{self, SlotMap, Span};
+use triune_cache::internal::store::Op;
+use triune_cache::internal::txn::{Compare, Step, Test, Txn};
 use triune_kv::internal::mvcc;
 use triune_member::api::{Call, FIRST_GROUP, Header, Reply, RequestError, RequestId, WaitPolicy};
 use triune_sim::{Counters, Rng};

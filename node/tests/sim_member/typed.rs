@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "two test programs share this file")]
 
-use triune_cache::store::{self as cache, CacheStore};
+use triune_cache::internal::store::{self as cache, CacheStore};
 use triune_kv::internal::store::{self as kv, KvStore};
 use triune_member::api::{self, Call, Consistency, GroupStatus, Status};
 use triune_member::store::{Engine, Query};

@@ -33,13 +33,13 @@ pub struct Exec {
     pub principal: Option<Principal>,
     /// Whether the replies must use RESP3. Write them with [`Writer`](crate::Writer).
     pub resp3: bool,
-    /// The watched keys with their versions, for [`Txn::watches`](crate::txn::Txn::watches).
+    /// The watched keys with their versions, for [`Txn::watches`](crate::store::txn::Txn::watches).
     pub watches: Vec<Watched>,
-    /// Identifies the client if it has `CLIENT TRACKING` on, for [`Txn::tracker`](crate::txn::Txn::tracker).
+    /// Identifies the client if it has `CLIENT TRACKING` on, for [`Txn::tracker`](crate::store::txn::Txn::tracker).
     pub tracker: Option<u64>,
     /// The commands, each with the database that is selected for it. Empty if the transaction only has watches.
     pub commands: Vec<(u8, Vec<Bytes>)>,
-    /// How scripts among the commands run, for [`Txn::allow_scripts`](crate::txn::Txn::allow_scripts).
+    /// How scripts among the commands run, for [`Txn::allow_scripts`](crate::store::txn::Txn::allow_scripts).
     pub scripts: Option<Box<Scripts>>,
 }
 

@@ -4,12 +4,12 @@
 //! all its channels. This module neither stores users nor hashes passwords. The application does both.
 //!
 //! ```
-//! use triune_cache::acl::Rules;
+//! use triune_cache::internal::acl::Rules;
 //!
 //! let rules: Rules = "%R~price:* +@read".parse()?;
 //! assert!(rules.allows(&[b"GET", b"price:7"]));
 //! assert!(!rules.allows(&[b"GET", b"session:7"]));
-//! # Ok::<(), triune_cache::acl::RuleError>(())
+//! # Ok::<(), triune_cache::internal::acl::RuleError>(())
 //! ```
 
 mod rules;

@@ -2,7 +2,7 @@
 //!
 //! In a move, the source group exports its keys as a stream of chunks, and the target imports them. The source then
 //! releases the slots, the last chunk lets the target acquire them, and the source garbage-collects its copies.
-//! [`partition`](crate::partition) has the phases.
+//! [`partition`](crate::model::partition) has the phases.
 //!
 //! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large element
 //! that is being imported. Orphans are keys in slots that the group does not serve: they have arrived early, or are not

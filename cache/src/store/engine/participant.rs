@@ -54,12 +54,10 @@ impl Participant for Txn {
 
 /// The server's `maxmemory`, which `CONFIG SET` can change, as an extension of the `MemberClient`. 0 means no limit.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct CurrentMaxMemory(pub(crate) Arc<AtomicU64>);
 
 /// The way to the leaders of data groups. The member's Redis service has the links to them, and adds an `Arc<dyn Forwarder>`
 /// to the `MemberClient` as an extension.
-#[doc(hidden)]
 pub trait Forwarder: Send + Sync {
     /// See [`Splitter::is_spread`].
     fn is_spread(&self) -> bool;

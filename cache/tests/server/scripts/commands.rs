@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 
 use triune_cache::Mode;
-use triune_cache::acl::{Grant, Rules};
+use triune_cache::internal::acl::{Grant, Rules};
 use triune_cache::testing::acl::User;
 use triune_cache::testing::server::{ChangeKind, CommandSink, DurableResult, Effect, Input, ServedBatch};
 use triune_transport::Nanos;

@@ -1,8 +1,8 @@
 //! Scripts when memory or the disk is full, and under steady load.
 
+use triune_cache::internal::{Batch, ReadSet};
 use triune_cache::testing::RequestLimit;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input, Settings};
-use triune_cache::{Batch, ReadSet};
 
 use super::{Simulation, assert_has};
 

@@ -9,10 +9,10 @@ mod transactions;
 
 use std::thread;
 
+use triune_cache::internal::{Batch, encode_request};
 use triune_cache::testing::server::{
     Clock, DurableRequest, DurableResult, Effect, Input, Reading, Round, ScriptHost, Server, ServerCommand, Settings,
 };
-use triune_cache::{Batch, encode_request};
 use triune_transport::{GroupId, Nanos};
 
 use crate::cluster::{Cluster, Conn};

@@ -1,9 +1,9 @@
 //! Scripts in transactions that go to the application. The test simulates it and the store.
 
 use bytes::Bytes;
-use triune_cache::acl::Rules;
+use triune_cache::internal::acl::Rules;
+use triune_cache::internal::txn::{Prepare, Scripts, Step, Txn, TxnError, TxnId};
 use triune_cache::testing::{Commit, ReplyPolicy, Stamp};
-use triune_cache::txn::{Prepare, Scripts, Step, Txn, TxnError, TxnId};
 
 use super::*;
 use crate::access::user;

@@ -9,7 +9,7 @@ mod simulation;
 use std::collections::BTreeSet;
 
 use triune_cache::Mode;
-use triune_cache::partition::Phase;
+use triune_cache::internal::partition::Phase;
 use triune_cache::testing::server::Settings;
 
 use self::simulation::Simulation;

@@ -13,9 +13,9 @@
 use std::collections::VecDeque;
 
 use triune_cache::Mode;
-use triune_cache::partition::Phase;
+use triune_cache::internal::partition::Phase;
+use triune_cache::internal::txn::{Step, Txn, TxnId};
 use triune_cache::testing::server::Settings;
-use triune_cache::txn::{Step, Txn, TxnId};
 use triune_transport::Nanos;
 
 use super::simulation::Simulation;

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
-use triune_cache::partition::{Layout, SlotMap, Span, Step, StepResult};
+use triune_cache::Mode;
+use triune_cache::internal::partition::{Layout, SlotMap, Span, Step, StepResult};
+use triune_cache::internal::txn::{Txn, TxnId};
+use triune_cache::internal::{End, Replies};
 use triune_cache::testing::server::{
     self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Reading, Round,
     ScriptHost, Server, ServerCommand, Settings,
 };
 use triune_cache::testing::{Durable, Loader, ReplyPolicy, Stamp};
-use triune_cache::txn::{Txn, TxnId};
-use triune_cache::{End, Mode, Replies};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 

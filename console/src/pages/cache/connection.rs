@@ -1,8 +1,8 @@
 //! An in-process Redis connection that runs commands as the console user.
 
 use axum::http::StatusCode;
-use triune_cache::encode_request;
-use triune_cache::service::{LocalConnection, Reply};
+use triune_cache::internal::encode_request;
+use triune_cache::internal::service::{LocalConnection, Reply};
 use triune_listener::{Client, ConnectionSlot, User};
 
 use crate::pages::request::{Failure, PageRequest};

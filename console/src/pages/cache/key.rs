@@ -1,7 +1,7 @@
 //! Shows one cache key: its type, memory and expiry, and its value or a page of its elements.
 
 use maud::{Markup, Render as _, html};
-use triune_cache::service::Reply;
+use triune_cache::internal::service::Reply;
 
 use super::connection::Connection;
 use crate::blocking::blocking;

@@ -1,7 +1,7 @@
 //! Lists the keys of a database that match a pattern, with a bounded part of a `SCAN` for each page.
 
 use maud::{Markup, Render as _, html};
-use triune_cache::service::Reply;
+use triune_cache::internal::service::Reply;
 
 use super::connection::Connection;
 use super::key::{expiry, memory};

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::partition::SlotMap;
-use triune_cache::store::KeyspaceSize;
+use triune_cache::internal::partition::SlotMap;
+use triune_cache::internal::store::KeyspaceSize;
 use triune_console::{Group, Groups, Member, MemberLoad, size};
 use triune_member::placement::{DATA_VOTERS, FIRST_DATA_GROUP};
 
@@ -211,8 +211,8 @@ const EXAMPLES_MAX: usize = 6;
 
 #[cfg(test)]
 mod tests {
-    use triune_cache::partition::Span;
-    use triune_cache::service::Survey;
+    use triune_cache::internal::partition::Span;
+    use triune_cache::internal::service::Survey;
     use triune_transport::GroupId;
 
     use super::*;

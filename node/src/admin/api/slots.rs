@@ -3,8 +3,8 @@
 //! A change makes [a plan](super::slot_plan), and then only sets the goal. The cluster migrates the slot ranges
 //! sequentially, and clients poll the list. A change that the cluster is already making is not logged again.
 
-use triune_cache::partition::{Ownership, SlotMap, Span, Step};
-use triune_cache::store::{CacheReply, CacheStore, Op, Query};
+use triune_cache::internal::partition::{Ownership, SlotMap, Span, Step};
+use triune_cache::internal::store::{CacheReply, CacheStore, Op, Query};
 use triune_console::{Group, Groups};
 use triune_member::api::{Call, FIRST_GROUP};
 use triune_transport::GroupId;

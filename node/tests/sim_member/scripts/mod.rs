@@ -9,7 +9,7 @@ mod model;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use triune_cache::encode_request;
+use triune_cache::internal::encode_request;
 use triune_sim::{Counters, Rng};
 use triune_transport::Nanos;
 

@@ -159,7 +159,7 @@ impl Simulation {
 
     /// Counts what member `n` does while one of its rounds runs.
     pub(super) fn count_during_round(&mut self, n: usize, output: &Output) {
-        use triune_cache::store::{CacheStore, Event};
+        use triune_cache::internal::store::{CacheStore, Event};
         let event = match output {
             Output::Flush(_) => "flush during a round",
             Output::Role { .. } => "election during a round",

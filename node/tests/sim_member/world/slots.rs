@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::partition::{Layout, SlotMap, Step};
-use triune_cache::store::Op;
+use triune_cache::internal::partition::{Layout, SlotMap, Step};
+use triune_cache::internal::store::Op;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_member::api::{Call, FIRST_GROUP, Request};
 use triune_member::testing::Member;

@@ -84,7 +84,12 @@ fn to_clients() -> Vec<Vec<u8>> {
     let messages = [
         ToClients::Reply(reply),
         ToClients::Publication(Publication { sharded: true, channel: "news".into(), payload: "text".into() }),
-        ToClients::Boundary(Boundary { kind: BoundaryKind::End.into(), leader_number: 1, change_count: 2 }),
+        ToClients::Boundary(Boundary {
+            kind: BoundaryKind::End.into(),
+            leader_number: 1,
+            change_count: 2,
+            first_layout_version: 3,
+        }),
         ToClients::ConfigUpdate(config_update()),
         ToClients::HandOver(()),
         ToClients::Changes(Changes { keys: vec!["key".into()], all: true, by: Some(2) }),

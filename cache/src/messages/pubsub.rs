@@ -44,6 +44,9 @@ pub(crate) struct Boundary {
     /// start, keyspace notifications are missing.
     #[prost(uint64, tag = "3")]
     pub(crate) change_count: u64,
+    /// The version of the last layout in the group's log when this leader began.
+    #[prost(uint64, tag = "4")]
+    pub(crate) first_layout_version: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]

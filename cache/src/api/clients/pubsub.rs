@@ -28,8 +28,10 @@ use crate::model::keyspace;
 use crate::{EventClasses, Writer};
 
 /// A group whose leader may not know this member's subscribers yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct NewGroup {
+    /// The lowest version of a layout that can have given it slots, since this member last knew it to have none.
+    acquirable_from: u64,
     /// Whether it has had slots since it became active.
     may_have_published: bool,
 }
@@ -153,9 +155,9 @@ impl Clients {
     }
 
     /// Records that the subscribers so far are unknown to a group that has just become active.
-    pub(crate) fn on_group_activated(&mut self, group: GroupId) {
+    pub(crate) fn on_group_activated(&mut self, group: GroupId, acquirable_from: u64) {
         if !self.subscribers.is_empty() {
-            self.new_groups.insert(group, NewGroup::default());
+            self.new_groups.insert(group, NewGroup { acquirable_from, may_have_published: false });
         }
     }
 
@@ -189,9 +191,12 @@ impl Clients {
 
     /// Checks that the publications of one leader continue those of the previous one.
     pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
-        // The backlog of a group's first leader has all that the group has ever published.
-        let has_full_backlog = boundary.kind() == BoundaryKind::Start && boundary.leader_number == 1;
-        if self.new_groups.remove(&group).is_some_and(|new| new.may_have_published) && !has_full_backlog {
+        // The leader's backlog has all that a new group has published, unless an earlier leader had its slots too.
+        let has_full_backlog = |new: &NewGroup| {
+            let is_first = boundary.leader_number == 1 || boundary.first_layout_version < new.acquirable_from;
+            boundary.kind() == BoundaryKind::Start && is_first
+        };
+        if self.new_groups.remove(&group).is_some_and(|new| new.may_have_published && !has_full_backlog(&new)) {
             self.on_publication_gap();
         }
 

@@ -82,6 +82,7 @@ impl Server {
     fn on_new_layout(&mut self) {
         let Router { layout, routing, .. } = &self.clients.router;
         let has_new_routes = layout.generation() != routing.layout.generation();
+        let acquirable_from = routing.layout.next_move_acquired();
         let needed = layout.groups();
         for group in &needed {
             self.add_group(*group);
@@ -89,7 +90,7 @@ impl Server {
         self.publish_routing();
         for group in &needed {
             if !self.clients.router.is_active(*group) {
-                self.activate(*group);
+                self.activate(*group, acquirable_from);
             }
         }
         self.clients.check_new_groups();
@@ -114,13 +115,13 @@ impl Server {
         }
     }
 
-    fn activate(&mut self, group: GroupId) {
+    fn activate(&mut self, group: GroupId, acquirable_from: u64) {
         let router = &mut self.clients.router;
         router.set_active(group, true);
         let state = &mut router.by_group[group];
         state.reached_at = router.time.now;
         let (leader, has_begun) = (state.leader, state.has_begun);
-        self.clients.on_group_activated(group);
+        self.clients.on_group_activated(group, acquirable_from);
         if let Some(leader) = leader {
             self.begin_term(group, leader);
         }

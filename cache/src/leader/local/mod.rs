@@ -65,6 +65,8 @@ pub(crate) struct Leader {
     leader_number: Option<u64>,
     /// The last layout of slots in this group's log.
     layout: Layout,
+    /// The version of `layout` once the entries of earlier terms were applied.
+    first_layout_version: Option<u64>,
     /// The slots that `layout` gives this group. `None` represents all.
     slots: Option<SlotSet>,
 
@@ -134,6 +136,7 @@ impl Leader {
             leader_number: None,
             slots: layout.map.slots_of(group).unless_all(),
             layout,
+            first_layout_version: None,
             is_used: false,
             may_request_lease: true,
             had_lease_at: now,

@@ -167,7 +167,9 @@ impl Leader {
         let leader_number = self.leader_number.unwrap_or_default();
         let change_count =
             if kind == BoundaryKind::End { self.forwarded.change_count } else { self.forwarded.first_change_count };
-        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), leader_number, change_count })));
+        let first_layout_version = self.first_layout_version.unwrap_or(u64::MAX);
+        let boundary = Boundary { kind: kind.into(), leader_number, change_count, first_layout_version };
+        self.outbox.push((node, ToClients::Boundary(boundary)));
     }
 }
 

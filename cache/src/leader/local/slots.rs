@@ -16,6 +16,9 @@ pub(super) enum Placement {
 impl Leader {
     /// Serves the slots of `layout`, which comes from this group's log, unless it is known already.
     pub(crate) fn adopt_layout(&mut self, layout: &Layout) {
+        if self.begun {
+            self.first_layout_version.get_or_insert(layout.version);
+        }
         if layout.version > self.layout.version {
             self.layout = layout.clone();
             self.slots = layout.map.slots_of(self.group).unless_all();

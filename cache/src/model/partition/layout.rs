@@ -125,6 +125,11 @@ impl Layout {
         self.move_number() + u64::from(matches!(self.phase(), Phase::Released | Phase::Acquired))
     }
 
+    /// The version of [`Phase::Acquired`] in the next move that begins after this layout.
+    pub(crate) fn next_move_acquired(&self) -> u64 {
+        (self.version.div_ceil(PHASES) + 1) * PHASES - 1
+    }
+
     pub(crate) fn is_at(&self, move_number: u64, phase: Phase) -> bool {
         (self.move_number(), self.phase()) == (move_number, phase)
     }

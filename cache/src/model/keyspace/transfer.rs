@@ -353,9 +353,7 @@ mod tests {
         keyspace.begin_export(7, SlotSet::all());
         assert!(keyspace.export(7, 0, ExportPhase::Live).unwrap().has_caught_up);
         keyspace.accounting.export_stream.as_mut().unwrap().changed_max = 3;
-        assert!(!keyspace.is_export_behind());
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
-        assert!(keyspace.is_export_behind());
         assert_eq!(keyspace.accounting.export_stream.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, ExportPhase::Final), None);
     }

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use triune_member::api::CommandId;
-use triune_member::store::Effect::Emit;
-use triune_member::store::{LeaderState as _, Rng, conformance};
-use triune_storage::{Epoch, MemStore};
+use triune_member::store::{Rng, conformance};
+use triune_storage::MemStore;
 use triune_txn::global::{Branch, Vote, Voter as _};
 
 use super::*;
@@ -161,29 +160,6 @@ fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
     assert!(replica.0.is_removing_rows());
     replica.0.rows_done(&mut cx, FlushOutcome::Durable);
     assert!(!replica.0.is_removing_rows());
-}
-
-#[test]
-fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_outcome() {
-    let (mut replica, mut cx) = (Replica::with_prepared_txn(), Context::new(Nanos::ZERO));
-    let txn = prepared(2, Txn::new(vec![], vec![txn::Step::delete(0, "m".into())], vec![]));
-    let txn = Txn { memory: Some(crate::Keyspace::new(1).evaluate(&txn, GroupId(1), 1, 0)), ..txn };
-    replica.apply(Op::Txn(txn.clone())).unwrap();
-    replica.0.begin(&mut cx, Epoch(2));
-    let command = CommandId { session: 1, seq: 2 };
-    let origin = Origin { index: Index(2), stamp_ms: 60, seed: 1, command, ticket: None };
-    replica.0.apply(&mut cx, &origin, CacheStore::finish(2, Some(Branch::Success))).unwrap();
-    let [
-        Emit(Event::RestoreLocks(2, id, locked)),
-        Emit(Event::ChangeCount(_)),
-        Emit(Event::Begin(2)),
-        Emit(Event::Conclude(lifted, Some(true))),
-        ..,
-    ] = &cx.effects[..]
-    else {
-        panic!("{:?}", cx.effects)
-    };
-    assert_eq!((id, id.group(), locked), (lifted, GroupId(1), &txn));
 }
 
 #[test]

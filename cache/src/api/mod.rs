@@ -12,4 +12,4 @@ mod clients;
 pub mod config;
 pub mod hosting;
 pub mod server;
-pub mod service;
+pub(crate) mod service;

@@ -28,7 +28,7 @@ pub(crate) mod glob;
 pub(crate) mod hash;
 pub(crate) mod keyspace;
 pub(crate) mod number;
-pub mod partition;
+pub(crate) mod partition;
 mod prefetch;
 pub(crate) mod publication;
 pub(crate) mod rdb;

@@ -74,7 +74,7 @@ fn random_members_are_distinct_if_asked_and_roughly_uniform() {
 fn a_blocked_command_is_told_when_its_key_appears() {
     let mut client = Client::new(1);
     client.run("RPUSH source job");
-    client.keyspace.track_ready(true);
+    client.keyspace.track_ready();
     assert_eq!(client.run("BLPOP a b 0.25; BZPOPMIN z 0"), "+blocked 250 +blocked 0");
     client.run("SET other 1; LPOP a; RENAME source b; ZADD z 1 m");
     assert_eq!(client.keyspace.take_ready().unwrap(), [(0, "b".into()), (0, "z".into())]);
@@ -85,7 +85,7 @@ fn a_blocked_command_is_told_when_its_key_appears() {
 fn the_list_of_ready_keys_is_bounded() {
     let mut client = Client::new(1);
     let name = "x".repeat(50_000);
-    client.keyspace.track_ready(true);
+    client.keyspace.track_ready();
     (0..30).for_each(|index| drop(client.run(&format!("RPUSH {name}{index} x; DEL {name}{index}"))));
     assert!(client.keyspace.take_ready().is_none());
     client.run("RPUSH a x");

@@ -77,7 +77,7 @@ pub enum Outcome {
     Done,
     /// The command must wait. No data has changed, although a stream may have recorded its consumer.
     ///
-    /// Run it again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one of its keys, or reply with a
+    /// Run it again when [`Keyspace::take_ready`](crate::model::keyspace::Keyspace::take_ready) names one of its keys, or reply with a
     /// null array at the timeout. If anything was written, it is the request to use from now on.
     Blocked {
         /// How long the client wants to wait. 0 means no limit.

@@ -490,13 +490,9 @@ impl Keyspace {
         View { counts_uses: !self.no_touch, freshness: self.freshness, keyspace: self, number: db, now_ms, access }
     }
 
-    /// Starts or stops collecting keys for [`Self::take_changes`].
-    pub(crate) fn report_changes(&mut self, on: bool) {
-        if on {
-            self.accounting.changes.get_or_insert_default();
-        } else {
-            self.accounting.changes = None;
-        }
+    /// Starts collecting keys for [`Self::take_changes`].
+    pub(crate) fn report_changes(&mut self) {
+        self.accounting.changes.get_or_insert_default();
     }
 
     /// Returns the keys that have changed since the last call, if any. `by` identifies the client that wrote them, if
@@ -515,13 +511,9 @@ impl Keyspace {
         self.revoke_all_fills();
     }
 
-    /// Starts or stops collecting keys for [`Self::take_ready`].
-    pub fn track_ready(&mut self, on: bool) {
-        if on {
-            self.accounting.ready.get_or_insert_default();
-        } else {
-            self.accounting.ready = None;
-        }
+    /// Starts collecting keys for [`Self::take_ready`].
+    pub fn track_ready(&mut self) {
+        self.accounting.ready.get_or_insert_default();
     }
 
     /// Returns the keys at which a blocked command may continue: new lists and sorted sets, changed streams, and keys

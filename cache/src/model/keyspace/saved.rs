@@ -89,7 +89,7 @@ impl Keyspace {
         let mut keyspace = Self::new(seed);
         keyspace.accounting.journal = Some(Journal::new(digest, 0));
         // Collects the ready keys, at which a blocked command may continue, and the keyspace notifications.
-        keyspace.track_ready(true);
+        keyspace.track_ready();
         keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
     }

@@ -369,7 +369,7 @@ impl Durable {
             self.keyspace = seeded;
         }
 
-        self.keyspace.report_changes(true);
+        self.keyspace.report_changes();
         self.has_new_rows = true;
         &mut self.keyspace
     }

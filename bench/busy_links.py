@@ -55,8 +55,7 @@ def etcd(member):
     peers = ",".join(f"m{n}=http://{host}:2380" for n, host in enumerate(HOSTS))
     flags = [f"--{role}-client-urls=http://{HOSTS[member]}:2379" for role in ("listen", "advertise")]
     flags += [f"--{role}-peer-urls=http://{HOSTS[member]}:2380" for role in ("listen", "initial-advertise")]
-    return [install.etcd()
-    install.programs("ip") / "etcd", f"--initial-cluster={peers}", *flags]
+    return [install.etcd() / "etcd", f"--initial-cluster={peers}", *flags]
 
 
 def post(host, call, **request):
@@ -158,6 +157,7 @@ def main():
     options = parser.parse_args()
     triune_binary()
     install.etcd()
+    install.programs("ip")
     if not os.getenv("IN_OWN_NETWORK"):
         os.execvpe(
             PRIVATE_NETWORK[0],

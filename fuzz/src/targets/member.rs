@@ -119,7 +119,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         ("alarm/\0\0\0\0\0\0\0\x01\x01", vec![]),
         ("gone/\0\0\0\0\0\0\0\x01", field(2, [1; 8])),
         ("ordinal", vec![0, 0, 0, 1]),
-        ("groups", [2_u32.encode_to_vec(), field(2, "raft")].concat()),
+        ("protocols", b"raft".to_vec()),
     ];
     rows.ops.extend(system.map(|(key, row)| (META_TABLE, key.into(), Some(row.into()))));
     let mut sessions = SessionTable::new();

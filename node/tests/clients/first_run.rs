@@ -58,11 +58,10 @@ fn run_printed_commands(flags: &str) {
     fs::write(dir.join("password"), "two words\n").unwrap();
     let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev {flags} --port-offset {}", free_ports_offset()));
     let notes = dev.stderr();
-    assert!(notes.starts_with("Cache databases 8-15 "), "{notes}");
     assert_eq!(notes.contains("This is a debug build"), cfg!(debug_assertions), "{notes}");
     assert!(notes.contains("The console is at http"), "{notes}");
     assert!(notes.contains("export TRIUNE_ENDPOINTS="), "{notes}");
-    assert_eq!(notes.lines().count(), 3 + usize::from(cfg!(debug_assertions)), "{notes}");
+    assert_eq!(notes.lines().count(), 2 + usize::from(cfg!(debug_assertions)), "{notes}");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");
         let output = shell.args(["90", "sh", "-c", line]).env("ETCDCTL_COMMAND_TIMEOUT", "60s").output().unwrap();

@@ -28,7 +28,7 @@ fn config_rewrite_is_unsupported() {
 }
 
 #[test]
-fn config_set_reaches_every_member_and_outlives_the_owner() {
+fn config_set_reaches_every_member_and_outlives_the_leader() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     cluster.check(conn, "CONFIG SET slowlog-max-len 7 stream-node-max-entries 1", "+OK");
@@ -220,7 +220,7 @@ fn the_cluster_port_and_a_transaction_see_the_clients_of_one_member() {
 
 #[test]
 fn client_list_leaves_out_the_members_that_do_not_answer() {
-    // Without the owner, no other member can be reached.
+    // Without the leader, no other member can be reached.
     for (isolated, wait_ms, expected) in [(2, 600, 0..2), (0, 1100, 1..2)] {
         let mut cluster = Cluster::new();
         let ids = [0, 1, 2].map(|member| cluster.connect(member).1);
@@ -234,7 +234,7 @@ fn client_list_leaves_out_the_members_that_do_not_answer() {
 }
 
 #[test]
-fn client_list_waits_for_a_member_that_learns_late_of_the_owner() {
+fn client_list_waits_for_a_member_that_learns_late_of_the_leader() {
     let mut cluster = Cluster::new();
     let conns = [0, 1, 2].map(|member| cluster.connect(member));
     cluster.begin_term(1);
@@ -253,7 +253,7 @@ fn client_kill_counts_the_clients_of_a_member_that_has_long_been_idle() {
     let _idle = cluster.connect(1);
     cluster.advance(20_000);
     cluster.send(admin, "CLIENT KILL TYPE normal");
-    // The owner's tick comes before the response.
+    // The leader's tick comes before the response.
     cluster.now = cluster.nodes[0].server.next_deadline();
     cluster.wake_if_due(0);
     cluster.expect(admin, ":1");

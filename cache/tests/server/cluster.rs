@@ -296,7 +296,7 @@ impl Cluster {
                 }),
                 // The tests grant and revoke the leases themselves.
                 Effect::Lease(_) => self.nodes[index].lease_requests += 1,
-                // Every owner counts as the first. `slots/` tests how one owner follows another.
+                // Every leader counts as the first. `slots/` tests how one leader follows another.
                 Effect::Durable(call, _, DurableRequest::InTerm(_, request))
                     if matches!(*request, DurableRequest::Step(Step::RegisterLeader(_))) =>
                 {

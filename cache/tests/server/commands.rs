@@ -36,7 +36,7 @@ fn the_blocked_pops_of_a_member_are_served_in_order_time_out_and_end_with_their_
     let mut cluster = Cluster::new();
     let [gone, first, second, third, pusher] = [1, 1, 1, 1, 0].map(|member| cluster.connect(member));
     [gone, first, second, third].into_iter().for_each(|conn| cluster.check(conn, "BLPOP q 20", ""));
-    cluster.step(gone.0, Input::EndOfInput(gone.1));
+    cluster.step(gone.0, Input::HalfClosed(gone.1));
     cluster.expect(gone, "CLOSED");
     cluster.advance(19_990);
     cluster.check(pusher, "RPUSH q a b", ":2");
@@ -70,7 +70,7 @@ fn a_message_reaches_subscribers_on_every_member() {
     let [local, remote, publisher] = [0, 1, 2].map(|member| cluster.connect(member));
     cluster.check(local, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
     cluster.send(remote, "PSUBSCRIBE c*");
-    assert_eq!(cluster.output(remote), "", "confirmed before the owner knew");
+    assert_eq!(cluster.output(remote), "", "confirmed before the leader knew");
     cluster.expect(remote, "*3 $10 psubscribe $2 c* :1");
     cluster.check(publisher, "PUBLISH ch x;SPUBLISH ch y;PUBSUB NUMSUB ch;PUBSUB NUMPAT", ":2 :0 *2 $2 ch :1 :1");
     cluster.expect(local, "*3 $7 message $2 ch $1 x");
@@ -110,15 +110,15 @@ fn a_bulk_load_is_read_no_faster_than_the_log_takes_it() {
 #[test]
 fn the_cluster_port_redirects_and_rejects_several_slots() {
     let mut cluster = Cluster::new();
-    let [owner, other] = [0, 1].map(|member| cluster.connect_as(member, Mode::Cluster));
+    let [leader, other] = [0, 1].map(|member| cluster.connect_as(member, Mode::Cluster));
     let cross_slot = "-CROSSSLOT Keys in request don't hash to the same slot";
-    cluster.check(owner, "MSET foo 1 {foo}b 2;MGET a b", &format!("+OK {cross_slot}"));
-    cluster.check(owner, "MULTI;GET a;GET b;EXEC", &format!("+OK +QUEUED +QUEUED {cross_slot}"));
-    cluster.check(owner, "CLUSTER COUNTKEYSINSLOT 12182;SELECT 1", ":2 -ERR SELECT is not allowed in cluster mode");
+    cluster.check(leader, "MSET foo 1 {foo}b 2;MGET a b", &format!("+OK {cross_slot}"));
+    cluster.check(leader, "MULTI;GET a;GET b;EXEC", &format!("+OK +QUEUED +QUEUED {cross_slot}"));
+    cluster.check(leader, "CLUSTER COUNTKEYSINSLOT 12182;SELECT 1", ":2 -ERR SELECT is not allowed in cluster mode");
     cluster.check(other, "GET foo;READONLY;GET foo;DEL foo", "-MOVED 12182 host:7000 +OK $1 1 -MOVED 12182 host:7000");
-    cluster.check(owner, "MULTI;DEL foo", "+OK +QUEUED");
+    cluster.check(leader, "MULTI;DEL foo", "+OK +QUEUED");
     cluster.elect(2);
-    cluster.check(owner, "EXEC;EXEC", "-MOVED 12182 host:7002 -ERR EXEC without MULTI");
+    cluster.check(leader, "EXEC;EXEC", "-MOVED 12182 host:7002 -ERR EXEC without MULTI");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_half_closed_bulk_load_runs_to_its_end_although_the_log_is_slow() {
         let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("a command was dropped") };
         let replies = Replies { bytes: b":1\r\n".to_vec(), ends: vec![4], ..Replies::default() };
         cluster.step(1, Input::Durable(call, DurableResult::Replies(replies)));
-        cluster.step(1, Input::EndOfInput(conn.1));
+        cluster.step(1, Input::HalfClosed(conn.1));
     }
     cluster.expect(conn, "+OK :1 +PONG :1 CLOSED");
 }

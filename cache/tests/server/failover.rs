@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, FIRST_GROUP, id};
 
 const LOADING: &str = "-LOADING Redis is loading the dataset in memory";
 
-fn kill_owner(cluster: &mut Cluster) {
+fn kill_leader(cluster: &mut Cluster) {
     cluster.nodes[0].isolated = true;
     cluster.frames.clear();
     (1..3).for_each(|member| cluster.step(member, Input::PeerDown(id(0))));
@@ -17,7 +17,7 @@ fn kill_owner(cluster: &mut Cluster) {
 
 #[test]
 fn a_message_and_its_reply_wait_if_the_lease_ends_while_the_command_runs() {
-    // The owner reads its clock when the request arrives, before it runs, and afterwards.
+    // The leader reads its clock when the request arrives, before it runs, and afterwards.
     for reads in [1, 2] {
         let mut cluster = Cluster::new();
         let [publisher, subscriber] = [0, 1].map(|member| cluster.connect(member));
@@ -54,14 +54,14 @@ fn commands_are_held_through_an_election_unless_their_client_hangs_up() {
     cluster.check(blocked, "BLPOP q 0", "");
     cluster.advance(20_000);
     cluster.send(sent, "RPUSH q x");
-    kill_owner(&mut cluster);
+    kill_leader(&mut cluster);
     cluster.check(gone, "INCR foo", "");
     cluster.check(held, "PING;INCR foo", "+PONG");
     cluster.check(redirected, "INCR foo", "");
     cluster.send(watcher, "INFO");
     assert!(cluster.output(watcher).contains("loading:0"));
     cluster.advance(2000);
-    cluster.step(1, Input::EndOfInput(gone.1));
+    cluster.step(1, Input::HalfClosed(gone.1));
     cluster.elect(2);
     cluster.expect(sent, ":1");
     cluster.expect(blocked, "*2 $1 q $1 x");
@@ -92,7 +92,7 @@ fn a_publication_with_an_unknown_outcome_closes_its_connection_instead_of_failin
     let [writer, reader] = [1; 2].map(|member| cluster.connect(member));
     cluster.send(writer, "PUBLISH ch x");
     cluster.send(reader, "PUBSUB NUMPAT");
-    kill_owner(&mut cluster);
+    kill_leader(&mut cluster);
     cluster.advance(11_000);
     cluster.expect(writer, "CLOSED");
     cluster.expect(reader, LOADING);
@@ -110,7 +110,7 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
 }
 
 #[test]
-fn an_owner_requests_a_lease_only_to_publish() {
+fn a_leader_requests_a_lease_only_to_publish() {
     let mut cluster = Cluster::new();
     cluster.elect(1);
     let conn = cluster.connect(2);
@@ -122,12 +122,12 @@ fn an_owner_requests_a_lease_only_to_publish() {
 }
 
 #[test]
-fn a_crash_of_the_owner_disconnects_the_subscribers_before_the_next_message() {
+fn a_crash_of_the_leader_disconnects_the_subscribers_before_the_next_message() {
     let mut cluster = Cluster::new();
     let [first, subscriber, second] = [0, 1, 2].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
     cluster.send(first, "PUBLISH ch lost");
-    kill_owner(&mut cluster);
+    kill_leader(&mut cluster);
     cluster.expect(first, ":1");
     cluster.check(second, "PUBLISH ch next", "");
     cluster.elect(2);
@@ -137,10 +137,10 @@ fn a_crash_of_the_owner_disconnects_the_subscribers_before_the_next_message() {
 }
 
 #[test]
-fn a_subscription_that_no_owner_knows_is_not_confirmed() {
+fn a_subscription_that_no_leader_knows_is_not_confirmed() {
     let mut cluster = Cluster::new();
     let subscriber = cluster.connect(1);
-    kill_owner(&mut cluster);
+    kill_leader(&mut cluster);
     cluster.send(subscriber, "SUBSCRIBE ch");
     cluster.advance(2600);
     cluster.expect(subscriber, "CLOSED");
@@ -211,7 +211,7 @@ fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_command
 }
 
 #[test]
-fn a_sentinel_always_names_a_living_member_and_announces_the_new_owner() {
+fn a_sentinel_always_names_a_living_member_and_announces_the_new_leader() {
     let mut cluster = Cluster::new();
     let [client, subscriber] = [1; 2].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE +switch-master", "*3 $9 subscribe $14 +switch-master :1");
@@ -221,7 +221,7 @@ fn a_sentinel_always_names_a_living_member_and_announces_the_new_owner() {
         cluster.check(client, "SENTINEL get-master-addr-by-name triune", &format!("*2 $4 host $4 {port}"));
     };
     expect_master(&mut cluster, 6379);
-    kill_owner(&mut cluster);
+    kill_leader(&mut cluster);
     expect_master(&mut cluster, 6380);
     cluster.elect(2);
     expect_master(&mut cluster, 6381);

@@ -133,7 +133,7 @@ fn a_client_that_waits_for_the_link_is_paused_and_may_end_its_input() {
     (0..3).for_each(|_| cluster.request(loader, &[b"PUBLISH", b"loaded", &value]));
     assert_eq!(cluster.output(loader), "PAUSED");
     cluster.request(half_closed, &[b"PUBLISH", b"last", &value]);
-    cluster.step(1, Input::EndOfInput(half_closed.1));
+    cluster.step(1, Input::HalfClosed(half_closed.1));
     cluster.expect(loader, ":0 :0 :0");
     assert_eq!(cluster.output(half_closed), ":0 CLOSED");
 }
@@ -145,7 +145,7 @@ fn the_wait_for_the_link_ends_at_the_hold_limit() {
     cluster.nodes[0].isolated = true;
     cluster.request(first, &[b"PUBLISH", b"first", &vec![0; 5 * MIB as usize]]);
     cluster.request(conn, &[b"PUBLISH", b"last", &vec![0; MIB as usize]]);
-    cluster.step(1, Input::EndOfInput(conn.1));
+    cluster.step(1, Input::HalfClosed(conn.1));
     cluster.advance(2600);
     cluster.expect(conn, "-LOADING Redis is loading the dataset in memory CLOSED");
 }

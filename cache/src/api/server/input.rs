@@ -75,7 +75,7 @@ pub enum Input {
     /// The result of the [`Effect::User`](crate::api::server::Effect::User) with this number.
     User(u64, UserResult),
     /// The client has closed its side. Commands that it sent before still run, unless they have to wait.
-    EndOfInput(ConnectionId),
+    HalfClosed(ConnectionId),
     /// The connection is gone.
     Closed(ConnectionId),
     /// The deadline has passed, or the lease has changed.

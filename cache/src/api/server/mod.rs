@@ -177,7 +177,7 @@ impl Server {
             Input::Scripts(round) => self.on_round(*round),
             Input::Users(users) => self.clients.set_users(users),
             Input::User(call, result) => self.clients.on_user_result(call, result),
-            Input::EndOfInput(id) => self.clients.on_end_of_input(id),
+            Input::HalfClosed(id) => self.clients.on_end_of_input(id),
             Input::Closed(id) => self.clients.disconnect(id),
             Input::Wake => self.on_wake(),
         }

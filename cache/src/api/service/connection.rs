@@ -252,7 +252,7 @@ impl<S: Socket> Connection<'_, S> {
             }
             self.input = if bytes.is_empty() { InputPhase::Ended } else { InputPhase::Begun };
             self.redis.drive(|server, clock| match bytes {
-                [] => server.step(clock, Input::EndOfInput(self.id)),
+                [] => server.step(clock, Input::HalfClosed(self.id)),
                 bytes => server.receive(clock, self.id, bytes),
             });
             Ok(())

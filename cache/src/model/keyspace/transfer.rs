@@ -1,6 +1,4 @@
-//! Copies keys to another keyspace while commands continue.
-//!
-//! This happens in a slot migration, and when an owner hands its keys over to the next leader.
+//! Copies the keys of migrating slots to another keyspace while commands continue.
 //!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and requests the rest. This is the pre-copy of Clark et al., "Live Migration of
@@ -359,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn an_imported_key_is_not_idle_since_the_start_of_its_new_owner() {
+    fn an_imported_key_is_not_idle_since_the_start_of_its_new_group() {
         let (mut source, mut target) = (Keyspace::new(1), Keyspace::new(2));
         source.view(0, 0, Access::Write).set(b"k", b"", None);
         target.loaded_at_ms = Some(0);

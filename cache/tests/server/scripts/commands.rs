@@ -1,4 +1,4 @@
-//! Scripts together with other commands, other users, and changes of owner.
+//! Scripts together with other commands, other users, and changes of leader.
 
 use std::sync::{Arc, mpsc};
 
@@ -126,7 +126,7 @@ fn a_script_that_always_loses_ends_with_an_error_and_no_effect() {
 }
 
 #[test]
-fn a_script_runs_once_whether_the_old_owner_commits_early_or_late() {
+fn a_script_runs_once_whether_the_old_leader_commits_early_or_late() {
     for is_late in [false, true] {
         let mut sim = Simulation::new();
         let conn = sim.connect(2, 9);
@@ -142,7 +142,7 @@ fn a_script_runs_once_whether_the_old_owner_commits_early_or_late() {
 }
 
 #[test]
-fn scripts_and_functions_outlast_their_owner_and_flushall() {
+fn scripts_and_functions_outlast_their_leader_and_flushall() {
     let mut sim = Simulation::new();
     let conn = sim.connect(2, 0);
     let other = sim.connect(1, 9);
@@ -159,14 +159,14 @@ fn scripts_and_functions_outlast_their_owner_and_flushall() {
 #[test]
 fn a_busy_script_is_killed_from_any_member_and_leaves_no_trace() {
     let mut sim = Simulation::new();
-    let at_owner = sim.connect(0, 0);
+    let at_leader = sim.connect(0, 0);
     let conn = sim.connect(1, 9);
     let other = sim.connect(2, 9);
     sim.cluster.check(conn, &format!("{INCR};EVAL \"{WRITES_AND_LOOPS}\" 0;{INCR}"), "");
     sim.while_running(|cluster| {
         cluster.check(other, "PING", "+PONG");
         cluster.advance(5100);
-        for (conn, command) in [(other, "PING"), (at_owner, "GET k")] {
+        for (conn, command) in [(other, "PING"), (at_leader, "GET k")] {
             cluster.send(conn, command);
             assert_has(cluster.output(conn), "-BUSY Redis is busy running a script");
         }
@@ -230,7 +230,7 @@ fn the_denial_of_a_retried_script_is_audited_once() {
     sim.check(conn, "SELECT 9", "+OK");
     sim.check(conn, INCR, ":1");
 
-    // The old owner commits the write, so the new owner answers the retry from the receipt.
+    // The old leader commits the write, so the new leader answers the retry from the receipt.
     sim.send(conn, &["EVAL", "redis.call('incr', 'k') redis.call('get', 'secret')", "0"]);
     sim.carry_out(0, &mut |_| ());
     sim.cluster.elect(1);

@@ -21,7 +21,7 @@ fn scripts_wait_for_room_in_the_link() {
         sim.carry_out(0, &mut |_| ());
     }
 
-    // The next script reaches the owner before the replies have left.
+    // The next script reaches the leader before the replies have left.
     let replies = std::mem::take(&mut sim.cluster.frames);
     sim.cluster.send(later, "EVAL 'return 1' 0");
     let (_, _, job) = sim.cluster.frames.pop_front().unwrap();

@@ -60,7 +60,7 @@ fn a_replica_ends_up_with_exactly_what_the_script_saw() {
     }
 }
 
-/// Rounds and log entries complete in any order, owners change, and commits end without a result.
+/// Rounds and log entries complete in any order, leaders change, and commits end without a result.
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {

@@ -10,7 +10,7 @@ use crate::access::user;
 
 const ID: TxnId = TxnId(1);
 
-/// A replica gets its hash seed with the first entry. In a server, that is the registration of the first owner.
+/// A replica gets its hash seed with the first entry. In a server, that is the registration of the first leader.
 fn start() -> Simulation {
     let mut sim = Simulation::new();
     sim.log.write("SET n 1", sim.cluster.now);
@@ -40,7 +40,7 @@ impl Simulation {
         txn
     }
 
-    /// Has the owner on `member` run the scripts, and returns what the leader would propose.
+    /// Has the leader on `member` run the scripts, and returns what the leader would propose.
     fn evaluate(&mut self, member: usize, txn: Txn) -> Txn {
         self.cluster.step(member, Input::Prepare(ID, txn));
         self.carry_out(0, &mut |_| ());
@@ -211,7 +211,7 @@ fn the_next_round_waits_until_the_store_has_the_transaction() {
 }
 
 #[test]
-fn a_script_has_the_permissions_of_the_client_and_stays_known_to_it_under_a_new_owner() {
+fn a_script_has_the_permissions_of_the_client_and_stays_known_to_it_under_a_new_leader() {
     let mut sim = start();
     sim.cluster.set_users(true, &[user("a", "~n +@all")]);
     let conn = sim.cluster.log_in(1, "a");

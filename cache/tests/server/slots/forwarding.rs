@@ -61,13 +61,13 @@ fn a_crash_of_the_leader_closes_the_connection_of_a_write_and_repeats_a_read() {
 }
 
 #[test]
-fn a_change_between_two_owners_closes_the_subscribers() {
+fn a_change_between_two_leaders_closes_the_subscribers() {
     let sim = &mut start(1);
     let subscriber = connect(sim, 0);
     sim.call(subscriber, "SUBSCRIBE __keyspace@8__:a");
     sim.hand_over(GROUP);
     sim.until(|sim| {
-        // The old owner reports another count at its end than the new one has at its start.
+        // The old leader reports another count at its end than the new one has at its start.
         sim.input(2, Input::ChangeCount(GroupId(GROUP as u32), 1_000));
         sim.output(subscriber) == "CLOSED"
     });
@@ -98,12 +98,12 @@ fn a_group_without_a_leader_fails_only_its_own_keys() {
 /// The receipt of a script stays in its group, so a script in doubt could not follow its slot.
 #[cfg(feature = "lua")]
 #[test]
-fn a_script_that_reaches_a_frozen_owner_can_follow_its_slot_to_another_group() {
+fn a_script_that_reaches_a_frozen_leader_can_follow_its_slot_to_another_group() {
     let sim = &mut start(1);
     let conn = connect(sim, 1);
     sim.renew_term(GROUP);
     sim.send(conn, "EVAL \"return redis.call('INCR', KEYS[1])\" 1 a");
-    // The owner stays frozen while member 0 does not acknowledge its last messages.
+    // The leader stays frozen while member 0 does not acknowledge its last messages.
     sim.broken_link = Some((0, 2));
     for _ in 0..10 {
         sim.step();
@@ -112,7 +112,7 @@ fn a_script_that_reaches_a_frozen_owner_can_follow_its_slot_to_another_group() {
     sim.broken_link = None;
     sim.until(|sim| sim.groups[GROUP].leader.is_none());
 
-    // The client's member misses the owner's last messages, and the next term until the slot has moved.
+    // The client's member misses the leader's last messages, and the next term until the slot has moved.
     sim.isolated = Some(1);
     let slot = triune_cache::slot(b"a");
     sim.assign(slot..=slot, 0);

@@ -147,7 +147,7 @@ fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_group_of_each
 }
 
 #[test]
-fn the_cluster_port_shows_each_owner_as_a_master() {
+fn the_cluster_port_shows_each_leader_as_a_master() {
     let (mut sim, _) = start();
     let conn = sim.connect(1, Mode::Cluster);
     assert_eq!(sim.call(conn, "GET a"), "-MOVED 15495 host:7002");
@@ -294,7 +294,7 @@ fn a_reply_that_was_lost_before_a_restart_disconnects_no_later_client() {
 }
 
 #[test]
-fn a_registration_that_has_missed_its_term_does_not_count_as_an_owner() {
+fn a_registration_that_has_missed_its_term_does_not_count_as_a_leader() {
     let (mut sim, conn) = start();
     sim.hand_over(0);
     sim.until(|sim| sim.groups[0].leader == Some(1) && sim.groups[0].has_proposals());

@@ -1,4 +1,4 @@
-//! Subscribers across changes of owner.
+//! Subscribers across changes of leader.
 
 use triune_cache::Mode;
 use triune_cache::testing::server::{Input, Settings};
@@ -8,7 +8,7 @@ use super::move_all;
 use super::simulation::Simulation;
 use crate::cluster::{Conn, id};
 
-/// Member 0 is the owner, and each member has a subscriber.
+/// Member 0 is the leader, and each member has a subscriber.
 fn start(seed: u64) -> (Simulation, [Conn; 3]) {
     let mut sim = Simulation::start(seed, Settings::default());
     let subscribers = [0, 1, 2].map(|member| sim.connect(member, Mode::Standalone));
@@ -20,7 +20,7 @@ fn start(seed: u64) -> (Simulation, [Conn; 3]) {
 
 #[cfg(feature = "lua")]
 #[test]
-fn planned_changes_of_owner_lose_no_message_of_a_script_and_disconnect_nobody() {
+fn planned_changes_of_leader_lose_no_message_of_a_script_and_disconnect_nobody() {
     let script = "EVAL \"local n = redis.call('INCR', KEYS[1]) redis.call('PUBLISH', 'ch', n) return n\" 1 n";
     for seed in crate::seeds(4) {
         let (mut sim, subscribers) = start(seed);
@@ -42,7 +42,7 @@ fn planned_changes_of_owner_lose_no_message_of_a_script_and_disconnect_nobody() 
 }
 
 #[test]
-fn a_new_owner_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crashed() {
+fn a_new_leader_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crashed() {
     let (mut sim, [subscriber, ..]) = start(1);
     let publisher = sim.connect(1, Mode::Standalone);
     sim.isolated = Some(0);
@@ -57,14 +57,14 @@ fn a_new_owner_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crash
 }
 
 #[test]
-fn a_subscriber_at_an_owner_that_was_cut_off_gets_what_it_has_missed_or_is_disconnected() {
-    for blocker in ["none", "another owner", "full backlog"] {
+fn a_subscriber_at_a_leader_that_was_cut_off_gets_what_it_has_missed_or_is_disconnected() {
+    for blocker in ["none", "another leader", "full backlog"] {
         let (mut sim, [subscriber, ..]) = start(1);
         let publisher = sim.connect(1, Mode::Standalone);
         sim.isolated = Some(0);
         sim.elect(0, 1);
         assert_eq!(sim.call(publisher, "PUBLISH ch x"), ":0");
-        if blocker == "another owner" {
+        if blocker == "another leader" {
             sim.elect(0, 2);
         } else if blocker == "full backlog" {
             let payload = "x".repeat(8 << 20);
@@ -73,6 +73,54 @@ fn a_subscriber_at_an_owner_that_was_cut_off_gets_what_it_has_missed_or_is_disco
         sim.isolated = None;
         let expected = if blocker == "none" { "*3 $7 message $2 ch $1 x" } else { "CLOSED" };
         assert_eq!(sim.reply(subscriber), expected, "{blocker}");
+    }
+}
+
+#[test]
+fn a_publish_that_is_resent_to_the_next_leader_reaches_no_subscriber_twice() {
+    let script = "EVAL \"return redis.call('PUBLISH', 'ch', 'x')\" 0";
+    for command in ["PUBLISH ch x"].into_iter().chain(cfg!(feature = "lua").then_some(script)) {
+        let (mut sim, [first, second, _]) = start(1);
+        let publisher = sim.connect(2, Mode::Standalone);
+        // The publisher's member gets neither the reply nor the leader's last boundary.
+        sim.broken_link = Some((0, 2));
+        sim.send(publisher, command);
+        assert_eq!([first, second].map(|it| sim.reply(it)), ["*3 $7 message $2 ch $1 x"; 2], "{command}");
+
+        sim.hand_over(0);
+        assert!(sim.reply(publisher).starts_with(':'), "{command}");
+        assert_eq!([first, second].map(|it| sim.reply(it)), ["CLOSED"; 2], "{command}");
+    }
+}
+
+#[test]
+fn a_reply_that_a_dead_member_has_not_acknowledged_disconnects_nobody_else() {
+    let (mut sim, [first, second, _]) = start(1);
+    let doomed = sim.connect(2, Mode::Standalone);
+    sim.broken_link = Some((0, 2));
+    sim.send(doomed, "PUBLISH ch x");
+    assert_eq!([first, second].map(|it| sim.reply(it)), ["*3 $7 message $2 ch $1 x"; 2]);
+    sim.isolated = Some(2);
+
+    sim.hand_over(0);
+    sim.until(|sim| sim.groups[0].leader == Some(1));
+    let publisher = sim.connect(1, Mode::Standalone);
+    assert_eq!(sim.call(publisher, "PUBLISH ch y"), ":2");
+    assert_eq!([first, second].map(|it| sim.reply(it)), ["*3 $7 message $2 ch $1 y"; 2]);
+}
+
+#[test]
+fn a_handover_skips_a_dead_candidate_and_serves_meanwhile() {
+    let (mut sim, [first, _, last]) = start(1);
+    let publisher = sim.connect(2, Mode::Standalone);
+    sim.isolated = Some(1);
+    sim.hand_over(0);
+    for payload in ["x", "y"] {
+        sim.call(publisher, &format!("PUBLISH ch {payload}"));
+        assert_eq!(sim.groups[0].leader, Some(if payload == "x" { 0 } else { 2 }));
+        let message = format!("*3 $7 message $2 ch $1 {payload}");
+        assert_eq!([first, last].map(|it| sim.reply(it)), [message.as_str(); 2]);
+        sim.until(|sim| sim.groups[0].leader == Some(2));
     }
 }
 
@@ -95,9 +143,27 @@ fn spreading_and_gathering_the_slots_disconnects_nobody() {
 }
 
 #[test]
+fn a_member_that_finds_a_new_leader_late_gets_the_backlog_of_a_group_that_has_slots_again() {
+    let (mut sim, subscribers) = start(1);
+    move_all(&mut sim, 1);
+    move_all(&mut sim, 0);
+    retire_groups(&mut sim);
+
+    sim.elect(1, 1);
+    sim.broken_link = Some((1, 2));
+    sim.assign(0..=16383, 1);
+    sim.until(|sim| sim.is_settled());
+    sim.broken_link = None;
+
+    let publisher = sim.connect(2, Mode::Standalone);
+    sim.call(publisher, "PUBLISH ch x");
+    assert_eq!(subscribers.map(|it| sim.reply(it)), ["*3 $7 message $2 ch $1 x"; 3]);
+}
+
+#[test]
 fn a_subscriber_is_disconnected_if_a_group_gets_slots_before_its_member_has_found_the_leader() {
     let (mut sim, [first, _, last]) = start(1);
-    // Only a group's first owner has a backlog of all publications, so the group gets its slots for the second time.
+    // Only a group's first leader has a backlog of all publications, so the group gets its slots for the second time.
     move_all(&mut sim, 1);
     move_all(&mut sim, 0);
     retire_groups(&mut sim);
@@ -116,7 +182,7 @@ fn a_subscriber_is_disconnected_if_its_member_misses_the_last_publications_of_a_
     move_all(&mut sim, 1);
     retire_groups(&mut sim);
 
-    // Member 2 gets no frames of the group's owner, but follows the logs.
+    // Member 2 gets no frames of the group's leader, but follows the logs.
     sim.broken_link = Some((1, 2));
     sim.assign(0..=16383, 0);
     let mut settled_at = None;

@@ -138,7 +138,7 @@ impl Simulation {
             sim.members.push(member);
             sim.elect(index, index);
         }
-        sim.until(|sim| sim.owns(0));
+        sim.until(|sim| sim.leads(0));
         sim
     }
 
@@ -279,8 +279,8 @@ impl Simulation {
         })
     }
 
-    /// Whether the member serves as the owner of group 0.
-    pub(super) fn owns(&mut self, index: usize) -> bool {
+    /// Whether the member serves as the leader of group 0.
+    pub(super) fn leads(&mut self, index: usize) -> bool {
         let conn = self.connect(index, Mode::Standalone);
         self.send(conn, "PUBSUB NUMPAT");
         let reply = self.output(conn);

@@ -30,7 +30,8 @@ fn a_key_exists_up_to_its_deadline_and_is_then_removed_in_slices() {
     client.keyspace.expire(2_500, 9);
     assert_eq!((client.run("INCR a; PTTL a").as_str(), client.keyspace.next_expiry()), (":2 :0", Some(2_501)));
     client.now_ms = 2_501;
-    assert_eq!(client.run("KEYS *; RANDOMKEY; DBSIZE; GET a; DBSIZE"), "*1 $1 d $1 d :4 $-1 :3");
+    // A read runs on one replica only, so it takes a write to remove the key.
+    assert_eq!(client.run("KEYS *; RANDOMKEY; GET a; DBSIZE; DEL a; DBSIZE"), "*1 $1 d $1 d $-1 :4 :0 :3");
     for left in [":2", ":1", ":1"] {
         client.keyspace.expire(2_501, 1);
         assert_eq!(client.run("DBSIZE"), left);

@@ -527,11 +527,6 @@ impl Keyspace {
         self.accounting.mark_key_ready(db, key);
     }
 
-    /// Whether this is a replica. Only a replica has speculations, and its journal is set aside during one.
-    fn is_replica(&self) -> bool {
-        self.accounting.journal.is_some() || self.is_speculating()
-    }
-
     /// Whether `FLUSHDB` takes the whole table out, to be freed later.
     ///
     /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
@@ -539,7 +534,7 @@ impl Keyspace {
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         let may_have_orphans = self.share.orphans_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
-        self.is_replica() && !may_have_orphans && is_large
+        !may_have_orphans && is_large
     }
 
     /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small

@@ -375,7 +375,7 @@ impl View<'_> {
 
     /// Whether [`Self::rebuild`] is the faster way to remove `removed` of `len` elements.
     pub(crate) fn prefers_rebuild(&self, removed: usize, len: usize) -> bool {
-        self.keyspace.is_replica() && removed > 1024 && removed > len / 2
+        removed > 1024 && removed > len / 2
     }
 
     /// Removes most of a collection by copying the rest to a new one. The old one is freed like a deleted value.
@@ -633,7 +633,7 @@ impl View<'_> {
         }
 
         // The key has expired. A read runs on one replica only, so it must leave the entry where it is.
-        if self.access == Access::Read && self.keyspace.is_replica() {
+        if self.access == Access::Read {
             return Err(place);
         }
         self.keyspace.discard_expired(self.number, place);

@@ -7,7 +7,7 @@ use triune_member::codec::Codec;
 
 pub use crate::model::command::{Command, Flags};
 pub use crate::model::error::Error as CommandError;
-pub use crate::model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, Stats, Watch};
+pub use crate::model::keyspace::{ChangedKeys, DatabaseStats, KeyUses, MarkLimits, Stats, Watch};
 pub use crate::model::publication::Publication;
 pub use crate::model::resp::{Protocol, Splices, Writer, encode_request};
 pub use crate::store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};

@@ -84,7 +84,7 @@ pub(crate) use model::command::Call;
 pub(crate) use model::command::{Command, Flags};
 pub use model::databases::DATABASES;
 pub(crate) use model::glob::glob_match;
-pub(crate) use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, Stats, Watch};
+pub(crate) use model::keyspace::{ChangedKeys, DatabaseStats, KeyUses, MarkLimits, Stats, Watch};
 pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
 pub(crate) use model::number::parse_int;
 pub(crate) use model::publication::Publication;

@@ -18,7 +18,7 @@ triune_member::settings! {
         /// Memory limit of the cache: a size or a percentage of --memory-budget; 0 means no limit
         maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
         /// Eviction policy: noeviction, allkeys-lru, volatile-lru or another Redis policy. It covers all databases, so an
-        /// allkeys policy can evict jobs and locks
+        /// allkeys policy can evict jobs and locks. Must match on all members
         maxmemory_policy: Policy = policy,
             shared("cache.maxmemory_policy", "maxmemory-policy", "noeviction").named("POLICY");
         /// Maximum size of a command, a transaction or a script's writes, 2MiB to 128MiB

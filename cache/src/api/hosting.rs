@@ -11,11 +11,11 @@ use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 use triune_txn::global::RetryReason;
 
-use crate::Policy;
 use crate::api::clients::group_commit::BATCH_BYTES_MAX;
-use crate::api::server::{DurableRequest, DurableResult, Input, Member};
+use crate::api::server::{DurableRequest, DurableResult, Input, Member, Server};
 use crate::messages::{FIRST_GROUP, TxnId};
 use crate::model::error::LOADING;
+use crate::model::keyspace::KeyUses;
 use crate::model::partition::{Routing, StepResult};
 use crate::store::txn::Txn;
 use crate::store::{self as cache, CacheReply, CacheStore, LoanControl, Op, Query};
@@ -57,9 +57,15 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
     }
 }
 
-/// Returns the request for [`Effect::Policy`](crate::api::server::Effect::Policy).
-pub fn policy(group: GroupId, policy: Policy) -> Request {
-    Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
+/// Returns the request for [`Effect::Eviction`](crate::api::server::Effect::Eviction), with the server's current settings.
+pub fn eviction(group: GroupId, server: &Server) -> Request {
+    let input = cache::Input::Eviction { policy: server.policy(), bytes_max: server.bytes_max(group) };
+    Request::Store { group, input: stores::Input::new::<CacheStore>(input) }
+}
+
+/// Returns the request for [`Effect::Used`](crate::api::server::Effect::Used).
+pub fn used(group: GroupId, uses: KeyUses) -> Request {
+    Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Used(uses)) }
 }
 
 /// Returns the request for [`Effect::Routing`](crate::api::server::Effect::Routing).
@@ -177,6 +183,7 @@ fn of_event(group: GroupId, event: cache::Event) -> Option<Input> {
     Some(match event {
         cache::Event::Changed(keys) => Input::DurableChanges(group, keys),
         cache::Event::Ready(keys) => Input::DurableReady(group, keys),
+        cache::Event::Used(uses) => Input::DurableUses(group, uses),
         cache::Event::ChangeCount(count) => Input::ChangeCount(group, count),
         cache::Event::Installed if group == FIRST_GROUP => Input::DurableInstalled,
         // Only a follower installs a snapshot, and its clients use the leader.

@@ -9,6 +9,7 @@ use triune_transport::GroupId;
 use triune_txn::global::{Branch, Vote};
 
 use super::*;
+use crate::model::keyspace::KeyUses;
 use crate::model::partition::{Layout, Step, StepResult};
 use crate::store::txn::Txn;
 use crate::store::{CacheReply, Op};
@@ -47,6 +48,7 @@ fn to_leader() -> Vec<Vec<u8>> {
         ToLeader::Interest(Interest { kind: Kind::Pattern.into(), name: "news.*".into(), count: 3 }),
         ToLeader::ConfigUpdate(config_update()),
         ToLeader::Successor(true),
+        ToLeader::Used(KeyUses { at_ms: 1, keys: vec![2 << 32 | 3] }),
         ToLeader::Follow(true),
         ToLeader::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
         ToLeader::AwaitKeys(true),

@@ -14,13 +14,14 @@ use super::forwarding::{ReadyKeys, Request, Response, Usage};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotification};
 use super::tracking::Changes;
+use crate::model::keyspace::KeyUses;
 use crate::model::partition::Layout;
 use crate::{Batch, Command, Parser, Stats};
 
 /// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToLeader", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45")]
+    #[prost(oneof = "ToLeader", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45, 50")]
     pub(crate) to_leader: Option<ToLeader>,
     #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 37, 39, 40, 46, 47, 48, 49")]
     pub(crate) to_clients: Option<ToClients>,
@@ -55,6 +56,9 @@ pub(crate) enum ToLeader {
     /// Starts or stops [`ToClients::Ready`], which a member needs while it has commands that block on keys.
     #[prost(bool, tag = "45")]
     AwaitKeys(bool),
+    /// The keys that the member's replica has served, by which the leader chooses what to evict.
+    #[prost(message, tag = "50")]
+    Used(KeyUses),
 }
 
 /// A message from a leader to a member.

@@ -71,6 +71,56 @@ fn keys_that_are_used_once_do_not_displace_keys_in_use() {
     assert!(cache.state.stats().evicted > 800);
 }
 
+/// Writes keys that nothing uses again, until the cache has turned over twice. A tick of the access time passes
+/// every 20 keys.
+fn flood(cache: &mut Limited, mut after_write: impl FnMut(&mut Limited)) {
+    for n in 0..400 {
+        cache.stamp.now_ms += 400;
+        assert_eq!(cache.run(&format!("SET cold{n} 1 EX 9999")), "+OK");
+        after_write(cache);
+    }
+}
+
+#[test]
+fn lfu_keeps_a_key_that_was_read_often_and_lru_one_that_was_read_lately() {
+    for (order, expected) in [("lfu", ":1 :0"), ("lru", ":0 :1")] {
+        for scope in ["allkeys", "volatile"] {
+            let mut cache = Limited::new(12_000, &format!("{scope}-{order}"));
+            cache.run("SET often 1 EX 9999; SET lately 1 EX 9999");
+            (0..400).for_each(|_| drop(cache.run("GET often")));
+            let mut writes = 0;
+            flood(&mut cache, |cache| {
+                writes += 1;
+                // Rarely enough that the key's count has gone back to 0 each time.
+                if order == "lru" && writes % 60 == 0 {
+                    cache.run("GET lately");
+                }
+            });
+            assert_eq!(cache.run("EXISTS often; EXISTS lately"), expected, "{scope}-{order}");
+        }
+    }
+}
+
+#[test]
+fn under_lfu_a_key_that_is_no_longer_read_goes_in_the_end() {
+    let mut cache = Limited::new(12_000, "allkeys-lfu");
+    cache.run("SET often 1");
+    (0..400).for_each(|_| drop(cache.run("GET often")));
+    cache.stamp.now_ms += 3_600_000;
+    flood(&mut cache, |_| {});
+    assert_eq!(cache.run("EXISTS often"), ":0");
+}
+
+#[test]
+fn random_policies_evict_old_and_new_keys() {
+    for policy in ["allkeys-random", "volatile-random"] {
+        let mut cache = Limited::new(12_000, policy);
+        flood(&mut cache, |_| {});
+        let mut exists = |n: u32| cache.run(&format!("EXISTS cold{n}")) == ":1";
+        assert!((0..150).any(&mut exists) && !(350..400).all(&mut exists), "{policy}");
+    }
+}
+
 #[test]
 fn after_any_commands_eviction_restores_the_limit_and_frees_every_byte() {
     for seed in seeds(3) {

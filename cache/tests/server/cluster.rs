@@ -290,7 +290,7 @@ impl Cluster {
                         self.frames.push_back((index, to, frame));
                     }
                 }
-                Effect::Wake(_) | Effect::Policy(_) | Effect::Routing => {}
+                Effect::Wake(_) | Effect::Eviction(_) | Effect::Used(..) | Effect::Routing => {}
                 Effect::Cancel(call) if !self.holds_log => self.effects.retain(|(member, effect)| {
                     *member != index || !matches!(effect, Effect::Durable(waiting, ..) if *waiting == call)
                 }),

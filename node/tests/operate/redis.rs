@@ -399,6 +399,41 @@ fn a_policy_that_is_set_at_a_follower_makes_the_leader_evict() {
 }
 
 #[test]
+fn reads_at_a_follower_protect_a_key_from_eviction() {
+    let cluster =
+        Cluster::start_with(Server::Triune { disk: "real" }, &["--maxmemory=4MiB", "--maxmemory-policy=allkeys-lfu"]);
+    let addrs = cluster.redis_addrs();
+    let [mut at_leader, mut at_follower] = [0, 1].map(|offset| Redis::connect(&addrs[(leader(&cluster) + offset) % 3]));
+    assert_eq!(at_leader.call("SET hot 1;SET cold 1"), "+OK +OK");
+    until("the leader has counted the reads", || {
+        at_follower.call(&["GET hot"; 50].join(";"));
+        (at_leader.call("OBJECT FREQ hot")[1..].parse::<u8>().unwrap() >= 5).then_some(())
+    });
+
+    for key in 0..100 {
+        assert_eq!(at_leader.call(&format!("SETRANGE {key} 99999 x")), ":100000");
+    }
+    until("the unused key is evicted", || (at_leader.call("EXISTS cold") == ":0").then_some(()));
+    assert_eq!(at_follower.call("EXISTS hot"), ":1");
+}
+
+#[test]
+fn a_lower_limit_evicts_without_a_further_write_and_raises_no_warning() {
+    let (cluster, addr) = one_member(&["--maxmemory=16MiB", "--maxmemory-policy=allkeys-lru"]);
+    let mut redis = Redis::connect(&addr);
+    for key in 0..10 {
+        assert_eq!(redis.call(&format!("SETRANGE {key} 999999 x")), ":1000000");
+    }
+    assert_eq!(redis.call("CONFIG SET maxmemory 4mb"), "+OK");
+    until("keys are evicted", || (redis.call("DBSIZE") == ":4").then_some(()));
+
+    let reports_limit = || cluster.metrics(0).unwrap().contains("\"cache.maxmemory\"");
+    until("a cache that evicts has no limit to warn of", || (!reports_limit()).then_some(()));
+    assert_eq!(redis.call("CONFIG SET maxmemory-policy noeviction"), "+OK");
+    until("the limit is reported", || reports_limit().then_some(()));
+}
+
+#[test]
 fn info_and_config_are_the_same_in_every_database() {
     let (_cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);

@@ -253,6 +253,10 @@ impl Node {
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
             list.cache.turn_budget = triune_cache::internal::Budget(4_000);
         }
+        if boot % 3 == 0 {
+            // Without a memory limit nothing is evicted, but the followers of this member report their reads.
+            list.cache.policy = "allkeys-lfu".parse().unwrap();
+        }
         // The stores of a data group get their settings from the list that reads their rows.
         self.files.list = list.list();
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);

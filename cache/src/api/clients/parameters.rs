@@ -65,10 +65,11 @@ macro_rules! field {
     };
 }
 
+pub(super) const MAXMEMORY: Parameter = Parameter("maxmemory", field!(maxmemory, size));
 pub(super) const POLICY: Parameter = Parameter("maxmemory-policy", field!(policy, policy));
 
 pub(super) static PARAMETERS: &[Parameter] = &[
-    Parameter("maxmemory", field!(maxmemory, size)),
+    MAXMEMORY,
     POLICY,
     Parameter("notify-keyspace-events", field!(keyspace_events, event_classes)),
     Parameter("tracking-table-max-keys", field!(tracking_table_max_keys, number, 0..=i64::MAX)),

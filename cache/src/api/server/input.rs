@@ -12,7 +12,7 @@ use crate::model::partition::Ownership;
 use crate::model::publication::Publication;
 use crate::scripting::{Round, ScriptHost};
 use crate::store::txn::Txn;
-use crate::{ChangedKeys, ReadyKey};
+use crate::{ChangedKeys, KeyUses, ReadyKey};
 
 /// Everything that happens to a server, apart from bytes that clients send.
 #[derive(Debug)]
@@ -66,6 +66,8 @@ pub enum Input {
     DurableInstalled,
     /// This member has applied changes of keys. They should precede the result of the request that made them.
     DurableChanges(GroupId, ChangedKeys),
+    /// This member's replica has served reads of these keys.
+    DurableUses(GroupId, KeyUses),
     /// The count of changes of this member's replica of a data group. It follows `DurableChanges`, and precedes `Begin`.
     ChangeCount(GroupId, u64),
     /// The result of [`Round::run`].
@@ -94,6 +96,7 @@ impl Input {
             | Self::DurableReady(group, _)
             | Self::DurableReleased(group)
             | Self::DurableChanges(group, _)
+            | Self::DurableUses(group, _)
             | Self::ChangeCount(group, _) => Some(*group),
             Self::Prepare(id, _) | Self::Proposed(id) | Self::Abandon(id) => Some(id.group()),
             _ => None,

@@ -23,7 +23,7 @@ mod routing;
 
 use std::collections::BTreeMap;
 
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
@@ -39,7 +39,7 @@ pub use crate::messages::{
 };
 #[cfg(feature = "testing")]
 pub use crate::messages::{ClientKind, MemoryUsage, Tuning, TxnResult};
-use crate::messages::{FIRST_GROUP, TICK};
+use crate::messages::{FIRST_GROUP, TICK, ToLeader};
 use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices};
@@ -169,6 +169,9 @@ impl Server {
                 self.on_durable_result(call, result);
             }
             Input::DurableReady(group, keys) => self.on_durable_ready(group, keys),
+            // A leader has counted its own reads already.
+            Input::DurableUses(group, _) if router.by_group[group].local_leader.is_some() => {}
+            Input::DurableUses(group, uses) => router.send_to_leader(group, ToLeader::Used(uses)),
             Input::DurableInstalled => self.clients.on_durable_installed(),
             Input::DurableChanges(group, keys) => self.on_durable_changes(group, keys),
             Input::ChangeCount(group, count) => {
@@ -243,8 +246,13 @@ impl Server {
     }
 
     /// Returns the eviction policy, which `CONFIG SET` can change.
-    pub const fn policy(&self) -> crate::Policy {
+    pub(crate) const fn policy(&self) -> crate::Policy {
         self.clients.router.settings.policy
+    }
+
+    /// Returns the group's part of the current `maxmemory`, or 0 for no limit.
+    pub(crate) fn bytes_max(&self, group: GroupId) -> u64 {
+        self.clients.router.bytes_max(group)
     }
 
     /// Returns the memory of the buffers.

@@ -270,6 +270,7 @@ impl Server {
             }
             match message {
                 ToLeader::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
+                ToLeader::Used(uses) => self.clients.router.effects.push(Effect::Used(group, uses)),
                 ToLeader::Successor(is_ready) => {
                     self.transfers.on_candidate(&mut self.clients.router, group, from, is_ready)
                 }

@@ -245,11 +245,12 @@ impl EventLoop {
             Effect::HandedOver(group, epoch, to) => {
                 self.notify_member(move || Request::HandedOver { group, epoch, to })
             }
-            Effect::Policy(group) => {
+            Effect::Eviction(group) => {
                 // Retries can overtake each other, so each one reads the newest value.
                 let redis = Rc::clone(&self.redis);
-                self.notify_member(move || hosting::policy(group, redis.server.borrow().policy()));
+                self.notify_member(move || hosting::eviction(group, &redis.server.borrow()));
             }
+            Effect::Used(group, uses) => self.notify_member(move || hosting::used(group, uses.clone())),
             Effect::Routing => {
                 let redis = Rc::clone(&self.redis);
                 let is_spread = !redis.server.borrow().routing().layout.is_all_in_first_group();

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
 use crate::messages::{CommitRequest, ConnectionId, DurableRequest, DurableResult, TxnId, UserRequest};
+use crate::model::keyspace::KeyUses;
 use crate::scripting::Round;
 use crate::store::txn::Txn;
 
@@ -32,8 +33,10 @@ pub enum Effect {
     Prepared(TxnId, Txn),
     /// This member leads but has released its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),
-    /// Give [`Server::policy`](crate::api::server::Server::policy) to the store of this group.
-    Policy(GroupId),
+    /// Give the eviction policy and the memory limit to the store of this group.
+    Eviction(GroupId),
+    /// Tell the store of this group which keys a follower has served.
+    Used(GroupId, KeyUses),
     /// Give [`Server::routing`](crate::api::server::Server::routing) to the store of group 0.
     Routing,
     /// The result of [`Server::call`](crate::api::server::Server::call) with this number.

@@ -23,7 +23,7 @@ pub(crate) fn encoding(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn freq(cx: &mut Context, args: Args) -> Result {
-    inspect(cx, args, |out, entry| out.int(entry.hits().into()))
+    inspect(cx, args, |out, entry| out.int(entry.use_count().into()))
 }
 
 pub(crate) fn idletime(cx: &mut Context, args: Args) -> Result {

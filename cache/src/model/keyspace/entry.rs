@@ -135,9 +135,9 @@ impl Entry {
         self.value().map_or(self.bytes(), |value| self.bytes() - value.bytes() as u64 + value.expanded_bytes() as u64)
     }
 
-    /// Recent accesses, at most 3.
-    pub(crate) fn hits(&self) -> u16 {
-        self.usage.hits()
+    /// The count of accesses, which is logarithmic under an LFU policy.
+    pub(crate) const fn use_count(&self) -> u8 {
+        self.usage.count()
     }
 
     /// The allocation that holds a string, if it has one.

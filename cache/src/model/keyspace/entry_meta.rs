@@ -4,7 +4,7 @@
 //! word:  last use, low 13 bits │ has a deadline, 1 bit │ version, 50 bits
 //! high:  last use, high part, from 1 to 254; 255 if the key has not been used on this member
 //! ```
-//! The last access counts in ticks of [`TICK_MS`] and wraps around. It serves `OBJECT IDLETIME`, and is local to a
+//! The last access counts in ticks of [`TICK_MS`] and wraps around. It serves eviction and `OBJECT IDLETIME`, and is local to a
 //! member: it is neither saved nor sent, and no write depends on it.
 
 use std::num::NonZeroU8;
@@ -51,12 +51,24 @@ impl EntryMeta {
     /// Returns the time since the end of the tick of the last access, so it is never too high. `None` if there was
     /// none.
     pub(super) fn idle_ms(self, now_ms: u64) -> Option<u64> {
+        let whole_ticks = self.idle_ticks(now_ms)?.checked_sub(1);
+        Some(whole_ticks.map_or(0, |ticks| ticks * TICK_MS + now_ms % TICK_MS))
+    }
+
+    /// Returns how many periods of [`PERIOD_TICKS`] have begun since the last access, or 0 if there was none.
+    pub(super) fn idle_periods(self, now_ms: u64) -> u64 {
+        let now = now_ms / TICK_MS;
+        let used = now.saturating_sub(self.idle_ticks(now_ms).unwrap_or(0));
+        now / PERIOD_TICKS - used / PERIOD_TICKS
+    }
+
+    /// Returns how many ticks have begun since the last access. `None` if there was none.
+    pub(super) fn idle_ticks(self, now_ms: u64) -> Option<u64> {
         let used = Some(self.tick()).filter(|tick| *tick < TICKS)?;
         let ticks = (now_ms / TICK_MS + TICKS - used) % TICKS;
         // A logged command has the leader's time, which can be behind that of an earlier read on this member. Such an
         // access appears to be almost `TICKS` ago. It counts as now, like one in the current tick.
-        let is_in_earlier_tick = (1..TICKS - SKEW_TICKS).contains(&ticks);
-        Some(if is_in_earlier_tick { (ticks - 1) * TICK_MS + now_ms % TICK_MS } else { 0 })
+        Some(if ticks < TICKS - SKEW_TICKS { ticks } else { 0 })
     }
 
     /// The tick of the last access, or at least [`TICKS`] if there was none.
@@ -70,6 +82,8 @@ pub(super) const VERSION_MAX: u64 = HAS_DEADLINE - 1;
 const HAS_DEADLINE: u64 = 1 << 50;
 const LOW_BITS: u32 = 13;
 const TICK_MS: u64 = 8000;
+/// An LFU counter loses 1 in each period. That is about a minute, Redis' default `lfu-decay-time`.
+const PERIOD_TICKS: u64 = 8;
 /// The time wraps around after 192 days. Redis' does after 194.
 const TICKS: u64 = 254 << LOW_BITS;
 /// An access up to an hour in the future counts as now, not as one that has wrapped around.

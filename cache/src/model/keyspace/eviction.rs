@@ -3,18 +3,23 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::Stats;
+
 /// What happens above `maxmemory`. It parses from and prints as Redis' names.
 ///
 /// | name | evicts |
 /// |---|---|
 /// | `noeviction` (default) | nothing: commands that add data fail with OOM |
-/// | `allkeys-lru`, `allkeys-lfu`, `allkeys-random` | any key, the least used first |
-/// | `volatile-lru`, `volatile-lfu`, `volatile-random` | keys with an expiry, the least used first |
+/// | `allkeys-lru` | the least recently used keys |
+/// | `allkeys-lfu` | the least frequently used keys |
+/// | `allkeys-random` | random keys |
+/// | `volatile-lru`, `volatile-lfu`, `volatile-random` | the same, among the keys with an expiry |
 /// | `volatile-ttl` | the key that expires next |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     name: &'static str,
     pub(super) victims: Victims,
+    pub(super) order: Order,
 }
 
 /// The keys that a policy may evict.
@@ -23,7 +28,15 @@ pub(super) enum Victims {
     None,
     All,
     Volatile,
-    NextToExpire,
+}
+
+/// Which of those keys go first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Order {
+    Recency,
+    Frequency,
+    Random,
+    Expiry,
 }
 
 /// The text names no [`Policy`].
@@ -33,10 +46,30 @@ pub(super) enum Victims {
 pub struct UnknownPolicy;
 
 impl Policy {
-    pub(crate) const NO_EVICTION: Self = Self { name: "noeviction", victims: Victims::None };
+    pub(crate) const NO_EVICTION: Self = Self { name: "noeviction", victims: Victims::None, order: Order::Random };
 
     pub(crate) fn evicts(self) -> bool {
         self.victims != Victims::None
+    }
+
+    /// Whether the policy may evict any key of a keyspace with these stats.
+    pub(crate) fn has_victims(self, stats: &Stats) -> bool {
+        stats.databases.iter().any(|database| self.victims.are_among(database.keys, database.expires))
+    }
+
+    pub(super) const fn depends_on_uses(self) -> bool {
+        matches!(self.order, Order::Recency | Order::Frequency)
+    }
+}
+
+impl Victims {
+    /// Whether a database has any, if it has so many keys and so many of those have an expiry.
+    pub(super) const fn are_among(self, keys: u64, volatile_keys: u64) -> bool {
+        match self {
+            Self::None => false,
+            Self::All => keys > 0,
+            Self::Volatile => volatile_keys > 0,
+        }
     }
 }
 
@@ -61,12 +94,12 @@ impl fmt::Display for Policy {
 }
 
 const POLICIES: [Policy; 8] = [
-    Policy { name: "volatile-lru", victims: Victims::Volatile },
-    Policy { name: "volatile-lfu", victims: Victims::Volatile },
-    Policy { name: "volatile-random", victims: Victims::Volatile },
-    Policy { name: "volatile-ttl", victims: Victims::NextToExpire },
-    Policy { name: "allkeys-lru", victims: Victims::All },
-    Policy { name: "allkeys-lfu", victims: Victims::All },
-    Policy { name: "allkeys-random", victims: Victims::All },
+    Policy { name: "volatile-lru", victims: Victims::Volatile, order: Order::Recency },
+    Policy { name: "volatile-lfu", victims: Victims::Volatile, order: Order::Frequency },
+    Policy { name: "volatile-random", victims: Victims::Volatile, order: Order::Random },
+    Policy { name: "volatile-ttl", victims: Victims::Volatile, order: Order::Expiry },
+    Policy { name: "allkeys-lru", victims: Victims::All, order: Order::Recency },
+    Policy { name: "allkeys-lfu", victims: Victims::All, order: Order::Frequency },
+    Policy { name: "allkeys-random", victims: Victims::All, order: Order::Random },
     Policy::NO_EVICTION,
 ];

@@ -69,6 +69,8 @@ pub(crate) use share::ImportStream;
 use share::Share;
 pub(crate) use speculation::Speculation;
 pub(crate) use transfer::ExportPhase;
+pub use usage::KeyUses;
+use usage::UseTracker;
 pub(crate) use view::{LiveHash, View};
 
 use crate::model::databases::{DATABASES, TABLES};
@@ -95,6 +97,7 @@ pub struct Keyspace {
     pub(crate) share: Share,
     hasher: Hasher,
     notifications: Notifications,
+    use_tracker: UseTracker,
     /// The unit in which `~` trims a stream, as Redis' `stream-node-max-entries`.
     pub(crate) stream_node_entries: u32,
     /// Whether the running command has waited before. A value of another type at its key is then no error.
@@ -195,6 +198,7 @@ impl Keyspace {
             share: Share::default(),
             hasher: Hasher(seed),
             notifications: Notifications::default(),
+            use_tracker: UseTracker::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
             has_blocked: false,
             no_touch: false,

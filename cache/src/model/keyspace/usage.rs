@@ -1,25 +1,133 @@
-//! How much a key has been used recently, by which the leader chooses the keys to evict.
+//! How much a key has been used, by which the leader chooses the keys to evict.
+//!
+//! Only one replica sees a read, so none of this is replicated. A follower reports its reads to the leader in
+//! [`KeyUses`]. A report that is lost only makes the leader's choice worse.
 
-/// A count of recent accesses. It is not replicated, because only one replica sees a read.
+use std::mem;
+
+use super::Keyspace;
+use super::eviction::Order;
+use crate::model::databases::DATABASES;
+use crate::model::hash::Rng;
+use crate::model::table::{Item, Place};
+
+/// A count of accesses. As in Redis, its meaning depends on the policy, and takes a while to adjust to a new one.
+///
+/// Under an LFU policy it is Redis' logarithmic counter (Morris, "Counting Large Numbers of Events in Small Registers",
+/// 1978). Otherwise it counts a few recent accesses, which orders the keys whose last access is in the same tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage(u8);
 
+/// The keys that a replica has served without the log, one element for each read.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct KeyUses {
+    /// The time of the last of these reads, on the clock of the log.
+    #[prost(uint64, tag = "1")]
+    pub(crate) at_ms: u64,
+    /// The database in the high half, and the key's hash in the low half. All replicas have the same hash function.
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) keys: Vec<u64>,
+}
+
+/// What a keyspace keeps to count accesses.
+#[derive(Debug, Default)]
+pub(super) struct UseTracker {
+    /// Whether the running commands run on this replica only.
+    is_local_read: bool,
+    unreported: KeyUses,
+    /// The state of a generator for what is not replicated. Commands must not notice that it has been used.
+    random: u64,
+}
+
 impl Usage {
-    /// Recent accesses, at most [`HITS_MAX`].
-    pub(super) fn hits(self) -> u16 {
-        self.0.into()
+    pub(super) const fn count(self) -> u8 {
+        self.0
     }
 
-    pub(super) fn touch(&mut self) {
-        if self.0 < HITS_MAX {
+    /// Returns the logarithmic counter of a key that has been idle for so many periods.
+    pub(super) fn decayed(self, periods: u64) -> Self {
+        Self(self.0.saturating_sub(periods.try_into().unwrap_or(u8::MAX)))
+    }
+
+    /// Makes the recent accesses so far count less.
+    pub(super) fn age(&mut self) {
+        self.0 = self.0.min(RECENT_MAX).saturating_sub(1);
+    }
+
+    fn add_recent(&mut self) {
+        if self.0 < RECENT_MAX {
             self.0 += 1;
         }
     }
 
-    /// Makes the accesses so far count less.
-    pub(super) fn age(&mut self) {
-        self.0 = self.0.saturating_sub(1);
+    fn add_logarithmic(&mut self, random: u64) {
+        if random.is_multiple_of(u64::from(self.0) * LOG_FACTOR + 1) {
+            self.0 = self.0.saturating_add(1);
+        }
     }
 }
 
-const HITS_MAX: u8 = 3;
+impl KeyUses {
+    /// Adds a later report, as far as there is space.
+    pub(crate) fn merge(&mut self, later: Self) {
+        self.at_ms = self.at_ms.max(later.at_ms);
+        self.keys.extend(later.keys.into_iter().take(USES_MAX.saturating_sub(self.keys.len())));
+    }
+}
+
+impl UseTracker {
+    pub(super) fn next_random(&mut self) -> u64 {
+        self.random = Rng(self.random).next();
+        self.random
+    }
+}
+
+impl Keyspace {
+    /// Sets whether the following commands run on this replica only, so that the leader must be told of their keys.
+    pub(crate) fn set_local_read(&mut self, is_local_read: bool) {
+        self.use_tracker.is_local_read = is_local_read && self.accounting.policy.depends_on_uses();
+    }
+
+    pub(crate) fn has_unreported_uses(&self) -> bool {
+        !self.use_tracker.unreported.keys.is_empty()
+    }
+
+    pub(crate) fn take_unreported_uses(&mut self) -> KeyUses {
+        mem::take(&mut self.use_tracker.unreported)
+    }
+
+    /// Counts the reads of another replica. Keys that are gone by now are skipped.
+    pub(crate) fn record_reported_uses(&mut self, uses: KeyUses) {
+        for key in uses.keys {
+            let Some(db) = u8::try_from(key >> 32).ok().filter(|db| *db < DATABASES) else { continue };
+            if let Some(place) = self.databases[db].find(key as u32, |_| true) {
+                self.record_use(db, place, uses.at_ms);
+            }
+        }
+    }
+
+    /// Counts an access to an entry.
+    #[inline]
+    pub(super) fn record_use(&mut self, db: u8, place: Place, now_ms: u64) {
+        let entry = &mut self.databases[db][place];
+        let tracker = &mut self.use_tracker;
+        if self.accounting.policy.order == Order::Frequency {
+            entry.usage = entry.usage.decayed(entry.meta.idle_periods(now_ms));
+            entry.usage.add_logarithmic(tracker.next_random());
+        } else {
+            entry.usage.add_recent();
+        }
+        entry.meta.touch(now_ms);
+
+        if tracker.is_local_read && tracker.unreported.keys.len() < USES_MAX {
+            tracker.unreported.at_ms = now_ms;
+            tracker.unreported.keys.push(u64::from(db) << 32 | u64::from(entry.hash()));
+        }
+    }
+}
+
+const RECENT_MAX: u8 = 3;
+/// Redis' default `lfu-log-factor`. The counter is full after about 300,000 accesses.
+const LOG_FACTOR: u64 = 10;
+/// The reads in one report. Further ones are left out, so the report of a very busy replica is a sample.
+const USES_MAX: usize = 8192;

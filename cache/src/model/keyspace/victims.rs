@@ -5,37 +5,45 @@
 //! algorithm, so every key has its turn in a sample.
 //!
 //! Only one replica sees a read, so replicas that evicted on their own would choose different keys. The leader takes a
-//! sample, as Redis does. It picks the keys with the fewest recent accesses, and among those the ones written longest
-//! ago. It skips orphan keys.
+//! sample, as Redis does, and ranks it by the policy and by what it knows of the keys' use (`usage.rs`). It skips orphan
+//! keys.
 
-use super::eviction::Victims;
+use std::cmp::Reverse;
+
+use super::eviction::{Order, Policy, Victims};
 use super::{Entry, Keyspace, Watch};
 use crate::model::databases::DATABASES;
+use crate::model::hash::Rng;
 use crate::model::table::Item;
 
 impl Keyspace {
     /// How far writes may exceed the memory limit while the leader evicts. It is 0 if no key can be evicted.
     pub(crate) fn headroom(&self) -> u64 {
-        let has_victims = |db| match self.accounting.policy.victims {
-            Victims::None => false,
-            Victims::All => self.databases[db].len() > 0,
-            Victims::Volatile | Victims::NextToExpire => self.accounting.volatile[db] > 0,
-        };
+        let victims = self.accounting.policy.victims;
+        let has_victims = |db| victims.are_among(self.databases[db].len() as u64, self.accounting.volatile[db]);
         if self.accounting.policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
     }
 
     /// Returns keys that together hold about `bytes`, or as many as one log entry should name. It changes nothing
     /// replicated. Each `Watch` is just a key with its version, and has nothing to do with the command `WATCH`.
-    pub(crate) fn pick_victims(&mut self, mut bytes: u64) -> Vec<Watch> {
-        let victims = self.accounting.policy.victims;
+    pub(crate) fn pick_victims(&mut self, mut bytes: u64, now_ms: u64) -> Vec<Watch> {
+        let Policy { victims, order, .. } = self.accounting.policy;
+        let mut rng = Rng(self.use_tracker.next_random());
         let hand = self.accounting.victim_hand;
-        let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
+        let (mut sample, next) = if order == Order::Expiry { (Vec::new(), hand) } else { self.sample(hand) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
-        sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version()));
+        match order {
+            Order::Recency => sample.sort_by_cached_key(|(_, entry)| recency(entry, now_ms)),
+            Order::Frequency => sample.sort_by_cached_key(|(_, entry)| frequency(entry, now_ms)),
+            Order::Random => sample.sort_by_cached_key(|_| rng.next()),
+            Order::Expiry => {}
+        }
+        // Under LRU, the keys in the sample have had their turn, so their accesses count less from now on.
+        let must_age = |entry: &Entry| order == Order::Recency && entry.usage.count() > 0;
         let used: Vec<_> =
-            sample.iter().filter(|(_, entry)| entry.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
+            sample.iter().filter(|(_, entry)| must_age(entry)).map(|(db, entry)| (*db, entry.hash())).collect();
 
-        // Only the least used quarter may be evicted.
+        // Only the first quarter may be evicted.
         sample.truncate(sample.len().div_ceil(4));
         // `volatile-ttl` takes no sample. Under the other `volatile` policies, the sample may have no key with a
         // deadline. In both cases the keys that expire first are evicted.
@@ -53,9 +61,8 @@ impl Keyspace {
             key_bytes += entry.name().len();
             picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
         }
-        // The keys in the sample have had their turn, so their accesses count less from now on.
         for (db, hash) in used {
-            if let Some(place) = self.databases[db].find(hash, |entry| entry.hits() > 0) {
+            if let Some(place) = self.databases[db].find(hash, must_age) {
                 self.databases[db][place].usage.age();
             }
         }
@@ -100,6 +107,18 @@ impl Keyspace {
         keys.truncate(SAMPLE_KEYS / 4);
         keys
     }
+}
+
+/// The rank of a key under LRU, lowest first. The last access is only known to the tick, so recent accesses and the
+/// last write break ties. A key that this replica has only loaded counts as the oldest.
+fn recency(entry: &Entry, now_ms: u64) -> (Reverse<u64>, u8, u64) {
+    let idle_ticks = entry.meta.idle_ticks(now_ms).unwrap_or(u64::MAX);
+    (Reverse(idle_ticks), entry.usage.count(), entry.version())
+}
+
+/// The rank of a key under LFU, lowest first.
+fn frequency(entry: &Entry, now_ms: u64) -> (u8, (Reverse<u64>, u8, u64)) {
+    (entry.usage.decayed(entry.meta.idle_periods(now_ms)).count(), recency(entry, now_ms))
 }
 
 const SAMPLE_KEYS: usize = 8192;

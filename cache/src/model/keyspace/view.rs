@@ -625,9 +625,7 @@ impl View<'_> {
         };
         if self.is_visible(&self.table()[place]) {
             if self.counts_uses {
-                let entry = &mut self.keyspace.databases[self.number][place];
-                entry.usage.touch();
-                entry.meta.touch(self.now_ms);
+                self.keyspace.record_use(self.number, place, self.now_ms);
             }
             return Ok(place);
         }

@@ -49,7 +49,7 @@ use steps::SlotRows;
 use crate::model::command::{Call, Command, Flags};
 use crate::model::databases::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};
 use crate::model::error::FormatError;
-use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, MarkLimits, Policy, RowLoader, Stats};
+use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, KeyUses, Keyspace, MarkLimits, Policy, RowLoader, Stats};
 use crate::model::number::parse_int;
 use crate::model::partition::Ownership;
 use crate::model::resp::Parser;
@@ -164,7 +164,9 @@ impl Durable {
         self.keyspace.hidden_deadline.set(None);
         let mut execution =
             BatchExecution::new(batch.clone(), stamp, ReplyPolicy::Collect).on_this_replica(&self.keyspace);
+        self.keyspace.set_local_read(true);
         let is_complete = execution.proceed(&mut self.keyspace, budget);
+        self.keyspace.set_local_read(false);
         // The budget has run out. A pipeline may return the replies so far, and its sender then resends the rest.
         if !is_complete && !execution.may_end_early() {
             return None;
@@ -238,12 +240,22 @@ impl Durable {
         self.keyspace.policy()
     }
 
+    /// Returns the keys that [`Self::read`] has used since the last call, if the policy depends on that.
+    pub fn take_uses(&mut self) -> Option<KeyUses> {
+        self.keyspace.has_unreported_uses().then(|| self.keyspace.take_unreported_uses())
+    }
+
+    /// Counts what [`Self::take_uses`] has returned on another replica. It changes nothing that is replicated.
+    pub fn record_uses(&mut self, uses: KeyUses) {
+        self.keyspace.record_reported_uses(uses);
+    }
+
     /// Picks keys to evict. It changes nothing that is replicated.
     pub fn plan_eviction(&mut self, policy: Policy, bytes_max: u64) -> Eviction {
         let is_due = self.keyspace.policy() == policy && self.keyspace.exceeds(bytes_max);
         // Going a little below the limit saves an entry for every write.
         let excess = self.keyspace.used_bytes().saturating_sub(bytes_max - bytes_max / 64);
-        let victims = if is_due { self.keyspace.pick_victims(excess) } else { Vec::new() };
+        let victims = if is_due { self.keyspace.pick_victims(excess, self.clock_ms()) } else { Vec::new() };
         Eviction { policy: policy.to_string(), victims }
     }
 

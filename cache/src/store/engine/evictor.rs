@@ -4,29 +4,43 @@
 //! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
 //!
 //! `leader.rs` calls `tick`, and the store passes every applied operation to `applied`.
+//!
+//! A follower serves reads that the leader does not see, so it reports their keys:
+//!
+//! ```text
+//! follower: take_report ─ Event::Used ─▶ service ─ link ─▶ service ─ Input::Used ─▶ leader: on_report, record_reports
+//! ```
+
+use std::mem;
 
 use triune_transport::Nanos;
 
 use super::op::Op;
 use crate::Policy;
+use crate::model::keyspace::KeyUses;
 use crate::store::durable::Durable;
 
 #[derive(Debug)]
 pub(super) struct Evictor {
     /// The policy in this member's settings. The replicas follow that of the leader, which logs it.
     pub(super) policy: Policy,
-    /// The group's part of `maxmemory` as the latest write has stated it, or 0 for no limit.
+    /// The group's part of `maxmemory` as the latest write or `CONFIG SET` has stated it, or 0 for no limit.
     pub(super) bytes_max: u64,
     /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.
     pub(super) retry_at: Option<Nanos>,
     /// Whether the last proposal neither named a key nor changed the policy. Retrying it immediately would only fill
     /// the log.
     was_no_op: bool,
+    /// The earliest time for this replica's next report.
+    report_at: Nanos,
+    /// The followers' reports that wait while another thread has the keyspace.
+    reported: KeyUses,
 }
 
 impl Evictor {
-    pub(super) const fn new(policy: Policy, bytes_max: u64) -> Self {
-        Self { policy, bytes_max, retry_at: None, was_no_op: false }
+    pub(super) fn new(policy: Policy, bytes_max: u64) -> Self {
+        let reported = KeyUses::default();
+        Self { policy, bytes_max, retry_at: None, was_no_op: false, report_at: Nanos::ZERO, reported }
     }
 
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
@@ -55,6 +69,30 @@ impl Evictor {
             _ => {}
         }
     }
+
+    pub(super) fn next_report(&self, durable: &Durable) -> Option<Nanos> {
+        durable.keyspace().has_unreported_uses().then_some(self.report_at)
+    }
+
+    /// Returns the keys that this replica has served, if a report is due.
+    pub(super) fn take_report(&mut self, now: Nanos, durable: &mut Durable) -> Option<KeyUses> {
+        if now < self.next_report(durable)? {
+            return None;
+        }
+        self.report_at = now.after(REPORT_INTERVAL);
+        durable.take_uses()
+    }
+
+    pub(super) fn on_report(&mut self, uses: KeyUses) {
+        self.reported.merge(uses);
+    }
+
+    /// Call it only while `durable` has the keyspace.
+    pub(super) fn record_reports(&mut self, durable: &mut Durable) {
+        durable.record_uses(mem::take(&mut self.reported));
+    }
 }
+
+const REPORT_INTERVAL: Nanos = Nanos::from_millis(20);
 
 const RETRY_AFTER: Nanos = Nanos::from_secs(1);

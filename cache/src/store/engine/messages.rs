@@ -7,6 +7,7 @@ use bytes::Bytes;
 use triune_txn::global::Vote;
 
 use super::Finished;
+use crate::model::keyspace::KeyUses;
 use crate::model::partition::{Ownership, Routing, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Txn};
@@ -81,8 +82,15 @@ pub enum CacheReply {
 pub enum Input {
     /// The response to [`Event::Prepare`]: the transaction now carries the outcome of its scripts.
     Prepared(TxnId, Box<Txn>),
-    /// Replaces [`Limits::policy`], after a `CONFIG SET`.
-    Policy(Policy),
+    /// Replaces the settings of eviction, after a `CONFIG SET`.
+    Eviction {
+        /// Replaces [`Limits::policy`].
+        policy: Policy,
+        /// The group's part of `maxmemory`, or 0 for no limit.
+        bytes_max: u64,
+    },
+    /// For the leader: the [`Event::Used`] of another member.
+    Used(KeyUses),
     /// For group 0: what the service has learned about the slots. Transactions find their keys by it.
     Routing(Box<Routing>),
     /// The result of work on another thread.
@@ -99,6 +107,8 @@ pub enum Event {
     /// In a data group, follows the events of an entry that has changed keys, and precedes `Begin`. It has the replica's
     /// count of changes.
     ChangeCount(u64),
+    /// This replica has served reads of these keys. Pass them to the leader, which chooses the keys to evict.
+    Used(KeyUses),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
     /// The group's slots or leaders have changed, or the service may not know them yet.

@@ -391,7 +391,11 @@ impl LocalWork for CacheStore {
 
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
         match input {
-            Input::Policy(policy) => self.evictor.policy = policy,
+            Input::Eviction { policy, bytes_max } => {
+                self.evictor.policy = policy;
+                self.evictor.bytes_max = bytes_max;
+            }
+            Input::Used(uses) => self.evictor.on_report(uses),
             Input::Routing(routing) => self.routing = *routing,
             Input::Prepared(id, txn) => self.on_evaluated(cx, id, *txn),
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
@@ -446,14 +450,21 @@ impl LocalWork for CacheStore {
                 cx.reply(ticket, result);
             }
         }
+        if let Some(uses) = self.evictor.take_report(cx.now, &mut self.durable) {
+            cx.emit(Event::Used(uses));
+        }
+        if self.has_keyspace() {
+            self.evictor.record_reports(&mut self.durable);
+        }
         // This comes last, so that reads and background work get the keyspace between any two borrows.
         self.lend_if_drained(cx);
         Ok(())
     }
 
     fn next_turn(&self) -> Option<Nanos> {
+        let has_work = !self.reads.is_empty() && !self.durable.is_lent() || self.can_lend();
         // `Nanos::ZERO` means immediately.
-        (!self.reads.is_empty() && !self.durable.is_lent() || self.can_lend()).then_some(Nanos::ZERO)
+        if has_work { Some(Nanos::ZERO) } else { self.evictor.next_report(&self.durable) }
     }
 }
 
@@ -517,7 +528,9 @@ impl Diagnostics for CacheStore {
         status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         status.usage.record(limits::FILL_BYTES.name, self.durable.keyspace().fill_bytes() as u64, self.fill_bytes_max);
-        if self.evictor.bytes_max > 0 {
+        let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
+        // A cache that can evict is meant to be full.
+        if self.evictor.bytes_max > 0 && !policy.has_victims(&stats) {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }
     }
@@ -599,6 +612,11 @@ impl CacheStore {
             self.reported_changes = self.durable.change_count();
             cx.emit(Event::ChangeCount(self.reported_changes));
         }
+    }
+
+    /// Whether `durable` has the keys, and not a placeholder.
+    const fn has_keyspace(&self) -> bool {
+        !self.durable.is_lent() && !self.has_job
     }
 
     fn stats(&self) -> Stats {

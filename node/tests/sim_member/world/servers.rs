@@ -233,6 +233,11 @@ impl Simulation {
                 self.server_calls.insert(id, (n, number, durable));
             }
             Effect::Routing => self.tell_member(n, hosting::routing(self.servers[&n].server.routing())),
+            Effect::Eviction(group) => self.tell_member(n, hosting::eviction(group, &self.servers[&n].server)),
+            Effect::Used(group, uses) => {
+                self.counters.hit("Redis reads reported");
+                self.tell_member(n, hosting::used(group, uses));
+            }
             Effect::Answer(number, result) => {
                 let id = self.servers.get_mut(&n).and_then(|thread| thread.forwarded.remove(&number));
                 let response = hosting::txn_response(result).map(|reply| (Header::default(), reply));

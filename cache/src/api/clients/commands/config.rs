@@ -11,7 +11,7 @@ use triune_transport::GroupId;
 use super::{SYNTAX, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
-use crate::api::clients::parameters::{PARAMETERS, POLICY, Parameter};
+use crate::api::clients::parameters::{MAXMEMORY, PARAMETERS, POLICY, Parameter};
 use crate::api::clients::progress::Stop;
 use crate::glob_match;
 use crate::leader::local::Effect;
@@ -42,10 +42,10 @@ impl ConfigOverrides {
         }
     }
 
-    /// Passes an assigned eviction policy to this member's replica of the group, which evicts while it leads.
+    /// Passes an assigned policy or limit to this member's replica of the group, which evicts while it leads.
     pub(crate) fn configure_store(&self, router: &mut Router, group: GroupId) {
-        if self.0.contains_key(POLICY.name()) {
-            router.effects.push(Effect::Policy(group));
+        if self.0.contains_key(POLICY.name()) || self.0.contains_key(MAXMEMORY.name()) {
+            router.effects.push(Effect::Eviction(group));
         }
     }
 

@@ -42,8 +42,8 @@
 //!   `long double`: on x86 it shows rounding errors from the 19th digit on.
 //! - `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` with a negative count return at most 2²⁰ elements and 512 MiB.
 //! - A score of `-0` is stored as `0`. Redis does that only in small sorted sets.
-//! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` is at most
-//!   3, and `OBJECT IDLETIME` can be 8 seconds too low.
+//! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` starts at
+//!   0, not at 5, and `OBJECT IDLETIME` can be 8 seconds too low.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
 //! - The result of `SORT` is at most 512 MiB.
 //! - A string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further

@@ -59,7 +59,7 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
 
 /// Returns the request for [`Effect::Eviction`](crate::api::server::Effect::Eviction), with the server's current settings.
 pub fn eviction(group: GroupId, server: &Server) -> Request {
-    let input = cache::Input::Eviction { policy: server.policy(), bytes_max: server.bytes_max(group) };
+    let input = cache::Input::Eviction { policy: server.policy(), bytes_max: server.assigned_bytes_max(group) };
     Request::Store { group, input: stores::Input::new::<CacheStore>(input) }
 }
 

@@ -112,6 +112,17 @@ fn under_lfu_a_key_that_is_no_longer_read_goes_in_the_end() {
 }
 
 #[test]
+fn a_key_keeps_its_frequency_when_its_collection_is_replaced() {
+    let mut cache = Limited::new(0, "allkeys-lfu");
+    cache.run(&format!("SADD source a; SADD set b; RPUSH list{}", " x".repeat(2_000)));
+    (0..400).for_each(|_| drop(cache.run("SCARD set; LLEN list")));
+    cache.run("SUNIONSTORE set source; LTRIM list 0 0");
+    for key in ["set", "list"] {
+        assert!(cache.run(&format!("OBJECT FREQ {key}"))[1..].parse::<u8>().unwrap() >= 5, "{key}");
+    }
+}
+
+#[test]
 fn random_policies_evict_old_and_new_keys() {
     for policy in ["allkeys-random", "volatile-random"] {
         let mut cache = Limited::new(12_000, policy);

@@ -404,17 +404,33 @@ fn reads_at_a_follower_protect_a_key_from_eviction() {
         Cluster::start_with(Server::Triune { disk: "real" }, &["--maxmemory=4MiB", "--maxmemory-policy=allkeys-lfu"]);
     let addrs = cluster.redis_addrs();
     let [mut at_leader, mut at_follower] = [0, 1].map(|offset| Redis::connect(&addrs[(leader(&cluster) + offset) % 3]));
-    assert_eq!(at_leader.call("SET hot 1;SET cold 1"), "+OK +OK");
-    until("the leader has counted the reads", || {
-        at_follower.call(&["GET hot"; 50].join(";"));
-        (at_leader.call("OBJECT FREQ hot")[1..].parse::<u8>().unwrap() >= 5).then_some(())
-    });
+    assert_eq!(at_leader.call("SET hot 1;SET logged 1;SET cold 1"), "+OK +OK +OK");
+    // The second read goes through the log with its transaction, but still runs on the follower only.
+    for (key, commands) in [("hot", "GET hot"), ("logged", "MULTI;GET logged;INCR n;EXEC")] {
+        until("the leader has counted the reads", || {
+            at_follower.call(&[commands; 50].join(";"));
+            (at_leader.call(&format!("OBJECT FREQ {key}"))[1..].parse::<u8>().unwrap() >= 5).then_some(())
+        });
+    }
 
     for key in 0..100 {
         assert_eq!(at_leader.call(&format!("SETRANGE {key} 99999 x")), ":100000");
     }
     until("the unused key is evicted", || (at_leader.call("EXISTS cold") == ":0").then_some(()));
-    assert_eq!(at_follower.call("EXISTS hot"), ":1");
+    assert_eq!(at_follower.call("EXISTS hot logged"), ":2");
+}
+
+#[test]
+fn a_group_that_gets_its_first_slots_uses_the_limit_that_was_set_before() {
+    let flags = ["--maxmemory=2MiB", "--maxmemory-policy=allkeys-lru"];
+    let cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags);
+    let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
+    assert_eq!(redis.call("CONFIG SET maxmemory 64mb"), "+OK");
+    for key in 0..60 {
+        assert_eq!(redis.call(&format!("SETRANGE {key} 99999 x")), ":100000");
+    }
+    cluster.move_slots("0-16383", 2000);
+    assert_eq!(redis.call("DBSIZE"), ":60");
 }
 
 #[test]
@@ -427,10 +443,10 @@ fn a_lower_limit_evicts_without_a_further_write_and_raises_no_warning() {
     assert_eq!(redis.call("CONFIG SET maxmemory 4mb"), "+OK");
     until("keys are evicted", || (redis.call("DBSIZE") == ":4").then_some(()));
 
-    let reports_limit = || cluster.metrics(0).unwrap().contains("\"cache.maxmemory\"");
-    until("a cache that evicts has no limit to warn of", || (!reports_limit()).then_some(()));
+    let is_unused = || cluster.metrics(0).unwrap().contains("triune_limit_used{limit=\"cache.maxmemory\"} 0");
+    until("keys that can be evicted do not count", || is_unused().then_some(()));
     assert_eq!(redis.call("CONFIG SET maxmemory-policy noeviction"), "+OK");
-    until("the limit is reported", || reports_limit().then_some(()));
+    until("they count", || (!is_unused()).then_some(()));
 }
 
 #[test]

@@ -290,6 +290,10 @@ impl Clients {
         self.config_overrides.configure_store(&mut self.router, group);
     }
 
+    pub(crate) fn has_assigned_maxmemory(&self) -> bool {
+        self.config_overrides.has_maxmemory()
+    }
+
     /// Registers this member's subscriptions and trackers with a new leader, or over a new link.
     pub(crate) fn register_with_leader(&mut self, group: GroupId) {
         self.register_subscriptions(group);

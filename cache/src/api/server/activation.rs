@@ -127,6 +127,8 @@ impl Server {
         }
         if has_begun {
             self.clients.router.with_leader(group, Leader::begin);
+            // A group that is not in use misses the changes of settings.
+            self.clients.configure_store(group);
         }
     }
 }

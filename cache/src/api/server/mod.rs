@@ -39,7 +39,7 @@ pub use crate::messages::{
 };
 #[cfg(feature = "testing")]
 pub use crate::messages::{ClientKind, MemoryUsage, Tuning, TxnResult};
-use crate::messages::{FIRST_GROUP, TICK, ToLeader};
+use crate::messages::{FIRST_GROUP, TICK};
 use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices};
@@ -169,9 +169,7 @@ impl Server {
                 self.on_durable_result(call, result);
             }
             Input::DurableReady(group, keys) => self.on_durable_ready(group, keys),
-            // A leader has counted its own reads already.
-            Input::DurableUses(group, _) if router.by_group[group].local_leader.is_some() => {}
-            Input::DurableUses(group, uses) => router.send_to_leader(group, ToLeader::Used(uses)),
+            Input::DurableUses(group, uses) => router.report_uses(group, uses),
             Input::DurableInstalled => self.clients.on_durable_installed(),
             Input::DurableChanges(group, keys) => self.on_durable_changes(group, keys),
             Input::ChangeCount(group, count) => {
@@ -250,9 +248,9 @@ impl Server {
         self.clients.router.settings.policy
     }
 
-    /// Returns the group's part of the current `maxmemory`, or 0 for no limit.
-    pub(crate) fn bytes_max(&self, group: GroupId) -> u64 {
-        self.clients.router.bytes_max(group)
+    /// Returns the group's part of `maxmemory`, if `CONFIG SET` has set that. Otherwise it can differ between members.
+    pub(crate) fn assigned_bytes_max(&self, group: GroupId) -> Option<u64> {
+        self.clients.has_assigned_maxmemory().then(|| self.clients.router.bytes_max(group))
     }
 
     /// Returns the memory of the buffers.

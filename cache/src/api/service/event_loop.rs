@@ -250,7 +250,9 @@ impl EventLoop {
                 let redis = Rc::clone(&self.redis);
                 self.notify_member(move || hosting::eviction(group, &redis.server.borrow()));
             }
-            Effect::Used(group, uses) => self.notify_member(move || hosting::used(group, uses.clone())),
+            Effect::Used(group, uses) => {
+                let _dropped_if_busy = self.member_client.request(hosting::used(group, uses));
+            }
             Effect::Routing => {
                 let redis = Rc::clone(&self.redis);
                 let is_spread = !redis.server.borrow().routing().layout.is_all_in_first_group();

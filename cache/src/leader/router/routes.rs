@@ -11,6 +11,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
 use super::{GroupState, Router, Uplink, UplinkStage};
+use crate::KeyUses;
 use crate::leader::local::{Effect, Stage};
 use crate::messages::{CLOSE_AFTER, Envelope, FIRST_GROUP, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToLeader};
 
@@ -72,6 +73,16 @@ impl Router {
             leader.receive(&self.time, self.settings.node, message);
         } else if let Some(uplink) = &mut self.by_group[group].uplink {
             uplink.link.send(&Envelope { to_leader: Some(message), to_clients: None });
+        }
+    }
+
+    /// Tells the group's leader on another member which keys were read here. The report is dropped if the link is behind.
+    pub(crate) fn report_uses(&mut self, group: GroupId, uses: KeyUses) {
+        let state = &self.by_group[group];
+        let has_capacity =
+            state.uplink.as_ref().is_some_and(|uplink| uplink.link.buffered_bytes() < REPORT_BACKLOG_BYTES_MAX);
+        if has_capacity && state.local_leader.is_none() {
+            self.send_to_leader(group, ToLeader::Used(uses));
         }
     }
 
@@ -234,3 +245,5 @@ const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);
 /// How long a data group may be without a reachable leader before its commands are rejected without a wait. An election is
 /// quicker.
 const UNREACHABLE_AFTER: Nanos = Nanos::from_secs(5);
+/// Reports of reads wait on a link only up to this size, so that they never displace requests.
+const REPORT_BACKLOG_BYTES_MAX: u64 = 512 << 10;

@@ -23,7 +23,9 @@ pub(crate) fn encoding(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn freq(cx: &mut Context, args: Args) -> Result {
-    inspect(cx, args, |out, entry| out.int(entry.use_count().into()))
+    let [_, key] = exactly(args)?;
+    cx.out.or_null(cx.db.peek(key), |out, entry| out.int(cx.db.use_count(entry).into()));
+    Ok(())
 }
 
 pub(crate) fn idletime(cx: &mut Context, args: Args) -> Result {

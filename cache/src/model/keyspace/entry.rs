@@ -135,11 +135,6 @@ impl Entry {
         self.value().map_or(self.bytes(), |value| self.bytes() - value.bytes() as u64 + value.expanded_bytes() as u64)
     }
 
-    /// The count of accesses, which is logarithmic under an LFU policy.
-    pub(crate) const fn use_count(&self) -> u8 {
-        self.usage.count()
-    }
-
     /// The allocation that holds a string, if it has one.
     #[inline]
     pub(super) fn block(&self) -> Option<&[u8]> {

@@ -38,11 +38,12 @@ impl EntryMeta {
         Self { word: self.word & !HAS_DEADLINE | if has_deadline { HAS_DEADLINE } else { 0 }, ..self }
     }
 
-    /// Records an access. Most reads find the current tick already there, and leave the cache line clean.
+    /// Records an access. Most reads find the current tick already there, and leave the cache line clean. An
+    /// access that is reported late does not set the time back.
     #[inline]
     pub(super) fn touch(&mut self, now_ms: u64) {
         let tick = now_ms / TICK_MS % TICKS;
-        if self.tick() != tick {
+        if self.tick() != tick && self.idle_ticks(now_ms) != Some(0) {
             self.word = self.word & (VERSION_MAX | HAS_DEADLINE) | tick << (u64::BITS - LOW_BITS);
             self.high = NonZeroU8::MIN.saturating_add((tick >> LOW_BITS) as u8);
         }
@@ -102,6 +103,7 @@ mod tests {
             meta.touch(used_ms);
             assert_eq!((meta.version(), meta.has_deadline()), (VERSION_MAX, true));
             assert_eq!(meta.idle_ms(used_ms.saturating_sub(60_000)), Some(0));
+            meta.touch(used_ms.saturating_sub(60_000));
             for idle_ms in [0, 1, 8000, 100_000, 192 * 86_400_000] {
                 let found_ms = meta.idle_ms(used_ms + idle_ms).unwrap();
                 assert!((found_ms..=found_ms + TICK_MS).contains(&idle_ms), "{used_ms} {idle_ms} {found_ms}");

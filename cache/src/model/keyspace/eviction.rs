@@ -52,9 +52,12 @@ impl Policy {
         self.victims != Victims::None
     }
 
-    /// Whether the policy may evict any key of a keyspace with these stats.
-    pub(crate) fn has_victims(self, stats: &Stats) -> bool {
-        stats.databases.iter().any(|database| self.victims.are_among(database.keys, database.expires))
+    /// Estimates the memory of the keys that the policy never evicts, as if all keys had the same size.
+    pub(crate) fn pinned_bytes(self, stats: &Stats) -> u64 {
+        let keys: u64 = stats.databases.iter().map(|database| database.keys).sum();
+        let victims: u64 = stats.databases.iter().map(|it| self.victims.count(it.keys, it.expires)).sum();
+        let evictable_bytes = u128::from(stats.used_bytes) * u128::from(victims) / u128::from(keys.max(1));
+        stats.used_bytes.saturating_sub(evictable_bytes as u64)
     }
 
     pub(super) const fn depends_on_uses(self) -> bool {
@@ -63,12 +66,12 @@ impl Policy {
 }
 
 impl Victims {
-    /// Whether a database has any, if it has so many keys and so many of those have an expiry.
-    pub(super) const fn are_among(self, keys: u64, volatile_keys: u64) -> bool {
+    /// Returns how many a database has, if it has so many keys and so many of those have an expiry.
+    pub(super) const fn count(self, keys: u64, volatile_keys: u64) -> u64 {
         match self {
-            Self::None => false,
-            Self::All => keys > 0,
-            Self::Volatile => volatile_keys > 0,
+            Self::None => 0,
+            Self::All => keys,
+            Self::Volatile => volatile_keys,
         }
     }
 }

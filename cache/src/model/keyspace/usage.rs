@@ -5,8 +5,8 @@
 
 use std::mem;
 
-use super::Keyspace;
 use super::eviction::Order;
+use super::{Entry, Keyspace};
 use crate::model::databases::DATABASES;
 use crate::model::hash::Rng;
 use crate::model::table::{Item, Place};
@@ -32,7 +32,7 @@ pub struct KeyUses {
 /// What a keyspace keeps to count accesses.
 #[derive(Debug, Default)]
 pub(super) struct UseTracker {
-    /// Whether the running commands run on this replica only.
+    /// Whether the running command runs on this replica only.
     is_local_read: bool,
     unreported: KeyUses,
     /// The state of a generator for what is not replicated. Commands must not notice that it has been used.
@@ -83,7 +83,7 @@ impl UseTracker {
 }
 
 impl Keyspace {
-    /// Sets whether the following commands run on this replica only, so that the leader must be told of their keys.
+    /// Sets whether the next command runs on this replica only, so that the leader must be told of its keys.
     pub(crate) fn set_local_read(&mut self, is_local_read: bool) {
         self.use_tracker.is_local_read = is_local_read && self.accounting.policy.depends_on_uses();
     }
@@ -104,6 +104,12 @@ impl Keyspace {
                 self.record_use(db, place, uses.at_ms);
             }
         }
+    }
+
+    /// Returns an entry's count of accesses, for `OBJECT FREQ`.
+    pub(super) fn use_count(&self, entry: &Entry, now_ms: u64) -> u8 {
+        let is_logarithmic = self.accounting.policy.order == Order::Frequency;
+        entry.usage.decayed(if is_logarithmic { entry.meta.idle_periods(now_ms) } else { 0 }).count()
     }
 
     /// Counts an access to an entry.

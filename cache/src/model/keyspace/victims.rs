@@ -20,7 +20,7 @@ impl Keyspace {
     /// How far writes may exceed the memory limit while the leader evicts. It is 0 if no key can be evicted.
     pub(crate) fn headroom(&self) -> u64 {
         let victims = self.accounting.policy.victims;
-        let has_victims = |db| victims.are_among(self.databases[db].len() as u64, self.accounting.volatile[db]);
+        let has_victims = |db| victims.count(self.databases[db].len() as u64, self.accounting.volatile[db]) > 0;
         if self.accounting.policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
     }
 

@@ -132,6 +132,10 @@ impl View<'_> {
         self.keyspace.peek(self.number, key, self.now_ms)
     }
 
+    pub(crate) fn use_count(&self, entry: &Entry) -> u8 {
+        self.keyspace.use_count(entry, self.now_ms)
+    }
+
     pub(crate) fn idle_ms(&self, entry: &Entry) -> u64 {
         let since_load = || self.keyspace.loaded_at_ms.map_or(0, |at_ms| self.now_ms.saturating_sub(at_ms));
         entry.meta.idle_ms(self.now_ms).unwrap_or_else(since_load)
@@ -389,12 +393,14 @@ impl View<'_> {
             copy(old, &mut Edit::unrecorded(new, self.hasher()));
         }
         let deadline = old.deadline();
+        let usage = old.usage;
         self.keyspace.accounting.dispose(db, old);
         self.notify_write(key);
         if value.collection().is_none_or(|kept| kept.len() == 0) {
             return self.notify(DELETED, key);
         }
-        let entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), deadline);
+        let mut entry = Entry::with_value(name, value, self.keyspace.accounting.next_number(), deadline);
+        entry.usage = usage;
         if let Some(journal) = &mut self.keyspace.accounting.journal {
             journal.all_elements_added(&entry);
         }
@@ -405,6 +411,7 @@ impl View<'_> {
     /// Stores a new collection in place of any value and returns its length.
     pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
         let old = self.find(key);
+        let usage = old.map(|place| self.table()[place].usage);
         if let Some(place) = old {
             self.keyspace.discard(self.number, place);
         }
@@ -417,6 +424,10 @@ impl View<'_> {
             collection.len()
         });
         self.keyspace.notifications.wanted = wanted;
+        // The key keeps its count of accesses, as in Redis.
+        if let (Some(usage), Ok(place)) = (usage, self.table().search(self.keyspace.key(key).hash, key)) {
+            self.keyspace.databases[self.number][place].usage = usage;
+        }
         match len {
             Ok(1..) => self.notify_change(key, !existed),
             _ if existed => self.notify(DELETED, key),

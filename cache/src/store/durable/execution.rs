@@ -526,9 +526,11 @@ impl BatchExecution {
                 keyspace.no_touch = self.batch.no_touch;
                 keyspace.fill_mode = fill_mode;
                 keyspace.freshness = self.batch.freshness();
+                keyspace.set_local_read(may_skip || !self.has_begun);
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
                 }
+                keyspace.set_local_read(false);
                 self.needs_log |= keyspace.fill_mode == FillMode::NeedsLog;
                 keyspace.no_touch = false;
                 keyspace.fill_mode = FillMode::Grant;

@@ -164,9 +164,7 @@ impl Durable {
         self.keyspace.hidden_deadline.set(None);
         let mut execution =
             BatchExecution::new(batch.clone(), stamp, ReplyPolicy::Collect).on_this_replica(&self.keyspace);
-        self.keyspace.set_local_read(true);
         let is_complete = execution.proceed(&mut self.keyspace, budget);
-        self.keyspace.set_local_read(false);
         // The budget has run out. A pipeline may return the replies so far, and its sender then resends the rest.
         if !is_complete && !execution.may_end_early() {
             return None;
@@ -240,7 +238,7 @@ impl Durable {
         self.keyspace.policy()
     }
 
-    /// Returns the keys that [`Self::read`] has used since the last call, if the policy depends on that.
+    /// Returns the keys of the reads that only this replica has run since the last call, if the policy depends on them.
     pub fn take_uses(&mut self) -> Option<KeyUses> {
         self.keyspace.has_unreported_uses().then(|| self.keyspace.take_unreported_uses())
     }

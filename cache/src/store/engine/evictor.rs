@@ -31,6 +31,8 @@ pub(super) struct Evictor {
     /// Whether the last proposal neither named a key nor changed the policy. Retrying it immediately would only fill
     /// the log.
     was_no_op: bool,
+    /// A leader counts its own reads, and reports none.
+    pub(super) is_leader: bool,
     /// The earliest time for this replica's next report.
     report_at: Nanos,
     /// The followers' reports that wait while another thread has the keyspace.
@@ -40,7 +42,7 @@ pub(super) struct Evictor {
 impl Evictor {
     pub(super) fn new(policy: Policy, bytes_max: u64) -> Self {
         let reported = KeyUses::default();
-        Self { policy, bytes_max, retry_at: None, was_no_op: false, report_at: Nanos::ZERO, reported }
+        Self { policy, bytes_max, retry_at: None, was_no_op: false, is_leader: false, report_at: Nanos::ZERO, reported }
     }
 
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
@@ -71,7 +73,7 @@ impl Evictor {
     }
 
     pub(super) fn next_report(&self, durable: &Durable) -> Option<Nanos> {
-        durable.keyspace().has_unreported_uses().then_some(self.report_at)
+        (!self.is_leader && durable.keyspace().has_unreported_uses()).then_some(self.report_at)
     }
 
     /// Returns the keys that this replica has served, if a report is due.

@@ -64,6 +64,7 @@ impl LeaderState for CacheStore {
         self.active_expiry = ActiveExpiry::default();
         self.gate.begin_term();
         self.evictor.retry_at = None;
+        self.evictor.is_leader = true;
         self.lock_queue = LockQueue::default();
         self.report_change_count(cx);
         cx.emit(Event::Begin(epoch.0));
@@ -71,6 +72,7 @@ impl LeaderState for CacheStore {
 
     fn end(&mut self, cx: &mut Context<Self>) {
         self.retire_gate(cx);
+        self.evictor.is_leader = false;
         self.preparations.by_command.clear();
         self.preparations.by_id.clear();
         self.lock_queue = LockQueue::default();

@@ -86,8 +86,8 @@ pub enum Input {
     Eviction {
         /// Replaces [`Limits::policy`].
         policy: Policy,
-        /// The group's part of `maxmemory`, or 0 for no limit.
-        bytes_max: u64,
+        /// The group's part of `maxmemory` if that was set, with 0 for no limit.
+        bytes_max: Option<u64>,
     },
     /// For the leader: the [`Event::Used`] of another member.
     Used(KeyUses),

@@ -21,7 +21,8 @@
 //! | `op`, `messages`, `limits`, `permissions`, `size` | what goes in and out |
 //! | `job`, `background`, `long_read` | work that is too long for a turn |
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
-//! | `leader`, `lock_queue`, `gate`, `active_expiry`, `evictor` | what only the leader does |
+//! | `leader`, `lock_queue`, `gate`, `active_expiry` | what only the leader does |
+//! | `evictor` | the leader's evictions, and the followers' reports of their reads |
 
 mod active_expiry;
 mod background;
@@ -105,7 +106,7 @@ pub struct CacheStore {
     announced: Ownership,
     /// At the leader: decides when to log the removal of expired keys.
     active_expiry: ActiveExpiry,
-    /// At the leader: decides when to log an eviction.
+    /// At the leader, decides when to log an eviction. At a follower, when to report reads.
     evictor: Evictor,
     /// The long reads, and the deleted values that wait to be freed.
     background: Background,
@@ -393,7 +394,7 @@ impl LocalWork for CacheStore {
         match input {
             Input::Eviction { policy, bytes_max } => {
                 self.evictor.policy = policy;
-                self.evictor.bytes_max = bytes_max;
+                self.evictor.bytes_max = bytes_max.unwrap_or(self.evictor.bytes_max);
             }
             Input::Used(uses) => self.evictor.on_report(uses),
             Input::Routing(routing) => self.routing = *routing,
@@ -528,10 +529,10 @@ impl Diagnostics for CacheStore {
         status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         status.usage.record(limits::FILL_BYTES.name, self.durable.keyspace().fill_bytes() as u64, self.fill_bytes_max);
-        let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
-        // A cache that can evict is meant to be full.
-        if self.evictor.bytes_max > 0 && !policy.has_victims(&stats) {
-            status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
+        if self.evictor.bytes_max > 0 {
+            let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
+            // A cache that evicts is meant to be full. Only the other keys can make writes fail.
+            status.usage.record("cache.maxmemory", policy.pinned_bytes(&stats), self.evictor.bytes_max);
         }
     }
 }

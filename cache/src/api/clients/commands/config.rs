@@ -44,9 +44,13 @@ impl ConfigOverrides {
 
     /// Passes an assigned policy or limit to this member's replica of the group, which evicts while it leads.
     pub(crate) fn configure_store(&self, router: &mut Router, group: GroupId) {
-        if self.0.contains_key(POLICY.name()) || self.0.contains_key(MAXMEMORY.name()) {
+        if self.0.contains_key(POLICY.name()) || self.has_maxmemory() {
             router.effects.push(Effect::Eviction(group));
         }
+    }
+
+    pub(crate) fn has_maxmemory(&self) -> bool {
+        self.0.contains_key(MAXMEMORY.name())
     }
 
     pub(crate) fn gossip_all(&self, router: &mut Router) {

@@ -255,3 +255,22 @@ fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
     c.run_until(|c| c.nodes[goes].fatal.is_some());
     assert_eq!(c.nodes[goes].answers[&probe].1, Err(RequestError::Stopped));
 }
+
+#[test]
+fn a_coordinator_that_is_deposed_during_a_cut_takes_none() {
+    let mut c = ready(3, 3);
+    c.run_for(secs(10));
+    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+    let target = c.member(leader).members().find(|record| record.node() == c.nodes[follower].id).unwrap().member_id;
+    assert!(leads(&c, leader)[leader] < 3, "the cut must involve other members");
+
+    // The request to hold is so slow that the next leader of group 0 responds to it.
+    c.latency = Nanos::from_millis(15);
+    let cut = c.ask(leader, Call::Cut { unless_at: Default::default() });
+    c.latency = Nanos::from_micros(50);
+    c.ask(leader, Call::MoveLeader(target));
+
+    // Such a cut would lack the archive's recipients, and so be uploaded without encryption.
+    assert_eq!(c.answer(leader, cut).1, Err(RequestError::NotLeader));
+    assert_eq!(c.leader(), Some(follower));
+}

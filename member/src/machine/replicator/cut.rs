@@ -12,6 +12,8 @@
 //! 1. An end counts only if it is still the end when `Confirm` arrives. So it was the end at the instant.
 //! 2. A quorum confirms each leader after the instant. So no other leader had acknowledged a write before it.
 //! 3. A hold times out. A coordinator that dies, or a lost frame, costs clients at most that time.
+//! 4. The end of group 0 is the coordinator's own. Its replica gives the cut the cluster version and the archive's
+//!    recipients, which no frame carries.
 //!
 //! A cut by log time would need no hold. But members agree on the time only within a message delay, so a client's
 //! second write could fall before the cut, and its first, in another group, after it.
@@ -181,6 +183,11 @@ impl Replicator {
         attempt.ends.extend(own_ends.iter().map(|point| (GroupId(point.group), *point)));
         attempt.ends.retain(|group, _| groups.binary_search(group).is_ok());
         let time = clock.at(turn.now);
+
+        // The coordinator may have been deposed since the attempt began (invariant 4).
+        if attempt.ends.get(&FIRST_GROUP).is_none_or(|end| end.leader != self.node.0) {
+            return self.end_cut(turn, Err(RequestError::NotLeader));
+        }
 
         // An idle cluster confirms nothing, which would wake its quiescent groups.
         let is_unchanged = attempt.ends.iter().map(|(group, point)| (group, &point.index)).eq(&attempt.unless_at);

@@ -52,6 +52,7 @@ fn to_leader() -> Vec<Vec<u8>> {
         ToLeader::Follow(true),
         ToLeader::ClientList(ClientListResponse { number: 1, lines: "id=2".into() }),
         ToLeader::AwaitKeys(true),
+        ToLeader::FlushScripts(()),
     ];
     messages.map(encode_to_leader).into()
 }

@@ -21,7 +21,7 @@ use crate::{Batch, Command, Parser, Stats};
 /// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToLeader", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45, 50")]
+    #[prost(oneof = "ToLeader", tags = "1, 2, 3, 20, 30, 32, 34, 44, 45, 50, 51")]
     pub(crate) to_leader: Option<ToLeader>,
     #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 37, 39, 40, 46, 47, 48, 49")]
     pub(crate) to_clients: Option<ToClients>,
@@ -59,6 +59,9 @@ pub(crate) enum ToLeader {
     /// The keys that the member's replica has served, by which the leader chooses what to evict.
     #[prost(message, tag = "50")]
     Used(KeyUses),
+    /// `SCRIPT FLUSH` has run at the leader of another group.
+    #[prost(message, tag = "51")]
+    FlushScripts(()),
 }
 
 /// A message from a leader to a member.

@@ -253,7 +253,7 @@ impl Node {
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
             list.cache.turn_budget = triune_cache::internal::Budget(4_000);
         }
-        if boot % 3 == 0 {
+        if boot.is_multiple_of(3) {
             // Without a memory limit nothing is evicted, but the followers of this member report their reads.
             list.cache.policy = "allkeys-lfu".parse().unwrap();
         }

@@ -240,8 +240,9 @@ impl Clients {
         }
         if notification.flushed {
             self.scripts.sources = Sources::default();
+            // Each member tells the other leaders itself. Otherwise its next `EVALSHA` could reach one before the flush.
             for other in self.router.groups().filter(|other| *other != group) {
-                self.router.with_leader(other, |leader, _| leader.flush_scripts());
+                self.router.send_to_leader(other, ToLeader::FlushScripts(()));
             }
         }
         for source in notification.loaded {

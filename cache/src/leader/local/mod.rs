@@ -255,6 +255,7 @@ impl Leader {
             ToLeader::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToLeader::Interest(interest) => self.interests.set(from, &interest),
             ToLeader::ClientList(answer) => self.on_client_list_response(time.now, from, &answer),
+            ToLeader::FlushScripts(()) => self.flush_scripts(),
             ToLeader::ConfigUpdate(_) | ToLeader::Successor(_) | ToLeader::Used(_) => {
                 unreachable!("the server handles it")
             }

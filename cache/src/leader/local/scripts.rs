@@ -327,7 +327,7 @@ impl Leader {
         })
     }
 
-    pub(crate) fn flush_scripts(&mut self) {
+    pub(super) fn flush_scripts(&mut self) {
         self.scripts.must_flush = true;
     }
 

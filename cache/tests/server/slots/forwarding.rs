@@ -120,3 +120,18 @@ fn a_script_that_reaches_a_frozen_leader_can_follow_its_slot_to_another_group() 
     sim.isolated = None;
     assert_eq!(sim.reply(conn), ":1");
 }
+
+#[cfg(feature = "lua")]
+#[test]
+fn a_script_is_flushed_in_every_group_before_the_next_command_of_the_client() {
+    let mut sim = Simulation::start(1, Settings::default());
+    super::move_all(&mut sim, 1);
+    let conn = sim.connect(2, Mode::Standalone);
+    let evalsha = "EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 k";
+    assert_eq!(sim.call(conn, &format!("EVAL \"return 1\" 1 k;{evalsha}")), ":1");
+
+    // The leader of group 0 runs the flush, and cannot tell that of group 1.
+    sim.broken_link = Some((0, 1));
+    assert_eq!(sim.call(conn, "SCRIPT FLUSH"), "+OK");
+    assert!(sim.call(conn, evalsha).starts_with("-NOSCRIPT"));
+}

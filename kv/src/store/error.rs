@@ -4,7 +4,7 @@ use triune_member::api::RequestError;
 
 use crate::mvcc;
 
-/// The errors of all key-value operations, collected from [`mvcc`].
+/// The errors of all key-value operations, collected from `mvcc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]

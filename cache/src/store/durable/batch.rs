@@ -172,7 +172,7 @@ pub struct ReadSet {
     /// Replaces the entry's seed.
     #[prost(fixed64, tag = "2")]
     pub seed: u64,
-    /// The keys that must be unchanged, each with its [version](Keyspace::version). A missing key has 0, or a number
+    /// The keys that must be unchanged, each with its [version](Watch::version). A missing key has 0, or a number
     /// that identifies its fill token. The mark of an invalidated key changes the number.
     #[prost(message, repeated, tag = "3")]
     pub reads: Vec<Watch>,

@@ -50,7 +50,7 @@ pub struct TierClients {
     /// Whether the writer has stopped, and all its records are only in the bucket.
     pub has_finished: bool,
     /// The topic is pinned to it.
-    group: GroupId,
+    pub group: GroupId,
     rng: Rng,
     idle: Vec<Role>,
     /// Each call's member and client.

@@ -7,6 +7,7 @@ use triune_transport::{GroupId, Nanos};
 use super::{Ev, Simulation};
 use crate::clients::Open;
 use crate::clocks::Clocks;
+use crate::node::Node;
 use crate::typed::Reply;
 
 impl Simulation {
@@ -105,8 +106,10 @@ impl Simulation {
         self.tier.may_finish = self.stopped;
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let Some((n, call)) = self.tier.call(id, &alive) else { return Ok(()) };
+        // A visit ends at the first member that lacks its group. With many of those, hardly any would complete its upload.
+        let is_suitable = |node: &Node| node.member.is_some() && (!self.stopped || node.hosts(self.tier.group));
+        let members: Vec<usize> = (0..self.nodes.len()).filter(|n| is_suitable(&self.nodes[*n])).collect();
+        let Some((n, call)) = self.tier.call(id, &members) else { return Ok(()) };
         self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 

@@ -22,7 +22,7 @@ use super::listing::{ReplicaHost, ReplicaHosts, State};
 use super::progress::Progress;
 use crate::wire::{ApiVersionsRequest, ErrorCode, MetadataResponseBroker};
 
-/// What this member knows of the others: who is reachable, who leads and who hosts each group.
+/// What this member knows of the others: their reachability, and each group's leader and hosts.
 #[derive(Debug)]
 pub(super) struct Cluster {
     member_client: Arc<MemberClient>,

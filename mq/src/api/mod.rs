@@ -15,7 +15,7 @@
 //!
 //! ```text
 //! connection.rs ─▶ dispatch.rs ─▶ a handler ─┬─▶ Router            calls the queue in the right group
-//! one client       one request    one family ├─▶ Cluster           who is reachable, leads and hosts
+//! one client       one request    one family ├─▶ Cluster           reachability, leaders and hosts
 //!                                            └─▶ BrokerDirectory   the brokers that clients are told of
 //! ```
 //! A handler has the state of its family, and those parts of `Shared` that it uses. What several families do with topics

@@ -450,7 +450,7 @@ impl Leader {
                 node = self.node.0,
                 group = self.group.0,
                 epoch = self.epoch,
-                "cache leader released its lease but its term goes on; resigning"
+                "cache leader released its lease but its term continues; resigning"
             );
             effects.push(Effect::Resign(self.group));
         }

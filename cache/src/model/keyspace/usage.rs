@@ -44,11 +44,6 @@ impl Usage {
         self.0
     }
 
-    /// Returns the logarithmic counter of a key that has been idle for so many periods.
-    pub(super) fn decayed(self, periods: u64) -> Self {
-        Self(self.0.saturating_sub(periods.try_into().unwrap_or(u8::MAX)))
-    }
-
     /// Makes the recent accesses so far count less.
     pub(super) fn age(&mut self) {
         self.0 = self.0.min(RECENT_MAX).saturating_sub(1);
@@ -64,6 +59,14 @@ impl Usage {
         if random.is_multiple_of(u64::from(self.0) * LOG_FACTOR + 1) {
             self.0 = self.0.saturating_add(1);
         }
+    }
+}
+
+impl Entry {
+    /// Returns the logarithmic counter, less 1 for each period in which the key has been idle.
+    pub(super) fn decayed_usage(&self, now_ms: u64) -> Usage {
+        let periods = self.meta.idle_periods(now_ms).try_into().unwrap_or(u8::MAX);
+        Usage(self.usage.0.saturating_sub(periods))
     }
 }
 
@@ -109,7 +112,7 @@ impl Keyspace {
     /// Returns an entry's count of accesses, for `OBJECT FREQ`.
     pub(super) fn use_count(&self, entry: &Entry, now_ms: u64) -> u8 {
         let is_logarithmic = self.accounting.policy.order == Order::Frequency;
-        entry.usage.decayed(if is_logarithmic { entry.meta.idle_periods(now_ms) } else { 0 }).count()
+        if is_logarithmic { entry.decayed_usage(now_ms).count() } else { entry.usage.count() }
     }
 
     /// Counts an access to an entry.
@@ -118,7 +121,7 @@ impl Keyspace {
         let entry = &mut self.databases[db][place];
         let tracker = &mut self.use_tracker;
         if self.accounting.policy.order == Order::Frequency {
-            entry.usage = entry.usage.decayed(entry.meta.idle_periods(now_ms));
+            entry.usage = entry.decayed_usage(now_ms);
             entry.usage.add_logarithmic(tracker.next_random());
         } else {
             entry.usage.add_recent();

@@ -118,7 +118,7 @@ fn recency(entry: &Entry, now_ms: u64) -> (Reverse<u64>, u8, u64) {
 
 /// The rank of a key under LFU, lowest first.
 fn frequency(entry: &Entry, now_ms: u64) -> (u8, (Reverse<u64>, u8, u64)) {
-    (entry.usage.decayed(entry.meta.idle_periods(now_ms)).count(), recency(entry, now_ms))
+    (entry.decayed_usage(now_ms).count(), recency(entry, now_ms))
 }
 
 const SAMPLE_KEYS: usize = 8192;

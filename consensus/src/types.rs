@@ -139,7 +139,8 @@ pub struct Proposal {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum AdminOp {
-    /// Transfer leadership to `to`, or to the best follower. Times out after the maximum election timeout.
+    /// Transfer leadership to `to`, or to the best follower. Proposals are rejected meanwhile. It times out after the
+    /// minimum election timeout, or after the maximum if this replica has stepped down by then.
     Transfer { to: Option<NodeId> },
     /// Step down as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
     StepDown,

@@ -4,6 +4,9 @@
 //! request with its own message, and resends it while the target responds to heartbeats. This state outlives the
 //! leadership, so that the outcome can be reported. At the deadline the transfer ends and proposals resume.
 //!
+//! A replica that still leads gives up after the minimum election timeout. A target with a bad link may have begun a
+//! term that it cannot win, and then deposes the leader at any later time. The election that follows adds to the pause.
+//!
 //! The file also responds to a request to step down, which names no successor and needs no state.
 
 use triune_transport::{Nanos, NodeId};
@@ -20,6 +23,9 @@ pub(crate) struct Transfer(Option<Request>);
 struct Request {
     id: AdminId,
     target: NodeId,
+    /// When a replica that still leads gives up.
+    resume_at: Nanos,
+    /// When one that has stepped down stops waiting for its successor.
     deadline: Nanos,
     /// Whether the target was asked to campaign.
     notified: bool,
@@ -73,7 +79,9 @@ impl Transfer {
         match target {
             Ok(target) if target != cfg.node => {
                 assert!(self.0.is_none(), "one transfer at a time");
-                self.0 = Some(Request { id, target, deadline: now.after(cfg.election_max), notified: false });
+                let resume_at = now.after(cfg.election_min);
+                let deadline = now.after(cfg.election_max);
+                self.0 = Some(Request { id, target, resume_at, deadline, notified: false });
                 true
             }
             // The request is rejected, or its target already leads.
@@ -98,8 +106,8 @@ impl Transfer {
         }
     }
 
-    pub(crate) fn deadline(&self) -> Option<Nanos> {
-        self.0.as_ref().map(|request| request.deadline)
+    pub(crate) fn deadline(&self, role: Role) -> Option<Nanos> {
+        self.0.as_ref().map(|request| if role == Role::Leader { request.resume_at } else { request.deadline })
     }
 
     /// The target, until it has been asked to campaign.
@@ -133,17 +141,19 @@ impl Transfer {
     }
 
     /// Fails the transfer at its deadline.
-    pub(crate) fn expire<M>(&mut self, now: Nanos, out: &mut Effects<M>) {
-        if let Some(Request { id, .. }) = self.0.take_if(|request| now >= request.deadline) {
+    pub(crate) fn expire<M>(&mut self, role: Role, now: Nanos, out: &mut Effects<M>) {
+        let is_due = self.deadline(role).is_some_and(|deadline| now >= deadline);
+        if let Some(Request { id, .. }) = self.0.take_if(|_| is_due) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::TimedOut) });
         }
     }
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Request { id, target, deadline, notified }| {
+        hash.option(self.0.as_ref(), |hash, Request { id, target, resume_at, deadline, notified }| {
             hash.number(id.0);
             hash.node(*target);
+            hash.until(*resume_at);
             hash.until(*deadline);
             hash.flag(*notified);
         });

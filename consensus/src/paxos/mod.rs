@@ -318,7 +318,7 @@ impl Protocol for Paxos {
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
         let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
         let turn = self.failover.deadline(self.promised);
-        [election_round, turn, heartbeat, self.batch_deadline(), self.transfer.deadline(), reads]
+        [election_round, turn, heartbeat, self.batch_deadline(), self.transfer.deadline(self.role), reads]
             .into_iter()
             .flatten()
             .min()
@@ -395,7 +395,7 @@ impl Paxos {
     }
 
     fn on_timeout(&mut self, out: &mut Effects<PaxosMsg>) {
-        self.transfer.expire(self.now, out);
+        self.transfer.expire(self.role, self.now, out);
         if self.now >= self.connectivity.at() {
             self.on_election_round(out);
         }

@@ -295,7 +295,7 @@ impl Protocol for Raft {
             Some(lead) => Some(lead.heartbeat_at),
             None => Some(self.election.at()),
         };
-        let transfer = self.transfer.deadline();
+        let transfer = self.transfer.deadline(self.role);
         let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
         let turn = self.failover.deadline(self.term);
         [role, turn, self.batch_deadline(), transfer, reads].into_iter().flatten().min()
@@ -375,7 +375,7 @@ impl Raft {
     }
 
     fn on_timeout(&mut self, out: &mut Effects<RaftMsg>) {
-        self.transfer.expire(self.now, out);
+        self.transfer.expire(self.role, self.now, out);
         if self.quiescent {
             return;
         }

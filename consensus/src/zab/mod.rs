@@ -281,7 +281,7 @@ impl Protocol for Zab {
         };
         let reads = self.reads.deadline(self.role, self.leader(), &self.cfg);
         let turn = self.failover.deadline(self.accepted);
-        [Some(role), turn, self.batch_deadline(), self.transfer.deadline(), reads].into_iter().flatten().min()
+        [Some(role), turn, self.batch_deadline(), self.transfer.deadline(self.role), reads].into_iter().flatten().min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -357,7 +357,7 @@ impl Zab {
     }
 
     fn on_timeout(&mut self, out: &mut Effects<ZabMsg>) {
-        self.transfer.expire(self.now, out);
+        self.transfer.expire(self.role, self.now, out);
         let is_own_turn = self.failover.take_turn(self.accepted, self.now);
         if is_own_turn {
             self.campaign_early(out);

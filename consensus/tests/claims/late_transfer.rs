@@ -52,6 +52,41 @@ fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
     }
 }
 
+/// The target receives the request, and its links then fail. It deposes the leader whenever they return.
+fn a_transfer_to_a_member_with_bad_links_stops_proposals_for_one_minimum_timeout<S: Subject>() {
+    let mut pump = Pump::<S>::new(3);
+    let first = pump.elect();
+    pump.pass(Nanos::from_millis(500));
+    let target = pump.nodes.keys().copied().find(|id| *id != first).unwrap();
+    pump.admin(first, AdminOp::Transfer { to: Some(target) });
+    pump.settle_only(|_| true);
+    pump.net.clear();
+    pump.isolate(target);
+
+    pump.pass(Nanos::from_millis(1_000));
+    pump.put(first, 0, 7);
+    pump.settle();
+    assert_eq!(pump.nodes[&first].machine.values[0], 7);
+}
+
+#[cfg(feature = "raft")]
+#[test]
+fn raft_resumes_after_a_transfer_to_a_member_with_bad_links() {
+    a_transfer_to_a_member_with_bad_links_stops_proposals_for_one_minimum_timeout::<triune_consensus::raft::Raft>();
+}
+
+#[cfg(feature = "paxos")]
+#[test]
+fn paxos_resumes_after_a_transfer_to_a_member_with_bad_links() {
+    a_transfer_to_a_member_with_bad_links_stops_proposals_for_one_minimum_timeout::<triune_consensus::paxos::Paxos>();
+}
+
+#[cfg(feature = "zab")]
+#[test]
+fn zab_resumes_after_a_transfer_to_a_member_with_bad_links() {
+    a_transfer_to_a_member_with_bad_links_stops_proposals_for_one_minimum_timeout::<triune_consensus::zab::Zab>();
+}
+
 /// A read makes the leader send a heartbeat just behind its request to take over.
 #[cfg(feature = "zab")]
 #[test]

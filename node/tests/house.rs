@@ -305,7 +305,8 @@ fn stores_declare_each_optional_trait_that_they_implement() {
         let texts = Vec::from_iter(files.iter().map(|file| fs::read_to_string(file).unwrap()));
         let lines = Vec::from_iter(texts.iter().flat_map(|text| text.lines()).filter(|line| !line.contains("//")));
         for (optional, method) in traits {
-            let (header, call) = (format!(" {optional} for "), format!(".with_{method}()"));
+            let header = format!(" {optional} for ");
+            let call = format!(".with_{method}()");
             let implemented = lines.iter().filter(|line| line.starts_with("impl") && line.contains(&header)).count();
             let declared = lines.iter().filter(|line| line.contains(&call)).count();
             assert_eq!(implemented, declared, "the stores of {name} that implement and that declare {optional}");

@@ -260,7 +260,8 @@ fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
 fn a_coordinator_that_is_deposed_during_a_cut_takes_none() {
     let mut c = ready(3, 3);
     c.run_for(secs(10));
-    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+    let leader = c.leader().unwrap();
+    let follower = c.a_follower();
     let target = c.member(leader).members().find(|record| record.node() == c.nodes[follower].id).unwrap().member_id;
     assert!(leads(&c, leader)[leader] < 3, "the cut must involve other members");
 

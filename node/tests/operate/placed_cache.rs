@@ -148,7 +148,8 @@ impl Members {
 fn serve_every_kind_of_client(cluster: &Cluster, round: &str) {
     let (roles, addrs) = (Roles::of(cluster), cluster.redis_addrs());
     eprintln!("{round}");
-    let (outsider, follower) = (addrs[roles.outsider].clone(), addrs[roles.followers[0]].clone());
+    let outsider = addrs[roles.outsider].clone();
+    let follower = addrs[roles.followers[0]].clone();
     let members = &Members { outsider, follower };
     assert_eq!(members.at_outsider().call("FLUSHALL;DBSIZE"), "+OK :0");
     keyspace_commands_cover_all_groups(members);
@@ -188,7 +189,8 @@ fn keyspace_commands_cover_all_groups(members: &Members) {
 }
 
 fn commands_and_pipelines_keep_their_order(members: &Members) {
-    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
+    let mut redis = members.at_outsider();
+    let mut other = members.at_follower();
     let replies = redis.call("MSET {a}1 1 {a}2 2;INCR {a}1;LPUSH {a}1 x;MGET {a}1 {a}2");
     assert_eq!(replies, "+OK :2 -WRONGTYPE Operation against a key holding the wrong kind of value *2 $1 2 $1 2");
     assert_eq!(other.call("INCR {a}1"), ":3");
@@ -214,7 +216,8 @@ fn blocked_clients_wake(members: &Members) {
 }
 
 fn a_watch_sees_other_members(members: &Members) {
-    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
+    let mut redis = members.at_outsider();
+    let mut other = members.at_follower();
     let transaction = "MULTI;INCR {a}stock;GET {a}stock;EXEC";
     assert_eq!(redis.call("WATCH {a}stock"), "+OK");
     assert_eq!(other.call("SET {a}stock 5"), "+OK");
@@ -224,7 +227,8 @@ fn a_watch_sees_other_members(members: &Members) {
 }
 
 fn scripts_and_functions_run(members: &Members) {
-    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
+    let mut redis = members.at_outsider();
+    let mut other = members.at_follower();
     let script = "\"return redis.call('incrby', KEYS[1], ARGV[1])\"";
     assert_eq!(redis.call(&format!("EVAL {script} 1 {{a}}sum 2")), ":2");
     let loaded = other.call(&format!("SCRIPT LOAD {script}"));
@@ -235,7 +239,8 @@ fn scripts_and_functions_run(members: &Members) {
 }
 
 fn tracked_keys_are_invalidated(members: &Members) {
-    let (mut redis, mut other) = (members.at_outsider(), members.at_follower());
+    let mut redis = members.at_outsider();
+    let mut other = members.at_follower();
     redis.call("HELLO 3");
     assert_eq!(redis.call("CLIENT TRACKING ON;GET {a}price"), "+OK _");
     assert_eq!(other.call("SET {a}price 7"), "+OK");

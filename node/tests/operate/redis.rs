@@ -268,7 +268,8 @@ fn the_nospace_alarm_rejects_only_what_adds_data() {
 fn a_paused_leader_never_returns_its_old_value_in_any_protocol() {
     for protocol in ["raft", "paxos", "zab"] {
         let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
-        let (addrs, old) = (cluster.redis_addrs(), leader(&cluster));
+        let addrs = cluster.redis_addrs();
+        let old = leader(&cluster);
         set(&addrs[old], "old");
         let mut reader = Redis::connect(&addrs[old]);
         cluster.pause(old);
@@ -284,7 +285,8 @@ fn a_paused_leader_never_returns_its_old_value_in_any_protocol() {
 #[ignore = "waits for elections; the gate runs it"]
 fn the_cache_serves_again_after_a_failed_leadership_transfer() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
-    let (endpoints, leader) = (cluster.endpoints(), leader(&cluster));
+    let endpoints = cluster.endpoints();
+    let leader = leader(&cluster);
     let target = (leader + 1) % 3;
     set(&cluster.redis_addrs()[leader], "kept");
     runtime().block_on(async {

@@ -67,7 +67,8 @@ fn a_script_below_the_size_limit_commits_and_one_above_it_is_logged() {
 #[ignore = "a busy machine can cause an election; the gate runs it"]
 fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_restart() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
-    let (leader, addrs) = (leader(&cluster), cluster.redis_addrs());
+    let addrs = cluster.redis_addrs();
+    let leader = leader(&cluster);
     let (mut looping, mut other) = (Redis::connect(&addrs[leader]), Redis::connect(&addrs[(leader + 1) % 3]));
     assert_eq!(other.call(&format!("FUNCTION LOAD \"{LIBRARY}\";FCALL f 0")), "$3 lib :1");
 

@@ -102,7 +102,8 @@ fn with<T>(token: &str, message: T) -> Request<T> {
 #[test]
 fn tracking_broadcasts_only_permitted_keys() {
     let (_cluster, addr) = one_member(&[]);
-    let (mut writer, mut reader) = (Redis::connect(&addr), Redis::connect(&addr));
+    let mut writer = Redis::connect(&addr);
+    let mut reader = Redis::connect(&addr);
     assert_eq!(writer.call("ACL SETUSER app on nopass ~app:* +@all"), "+OK");
     assert!(reader.call("HELLO 3 AUTH app x;CLIENT TRACKING ON BCAST NOLOOP;SET app:own 1").ends_with("+OK"));
     assert_eq!(writer.call("MSET secret 1 app:k 1"), "+OK");

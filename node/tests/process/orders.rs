@@ -75,7 +75,8 @@ impl Run {
 
     /// Follows the topic, and reads the other stores through other members: for the newest event, and for orders in flight.
     async fn observe(self: Rc<Self>, member: usize) {
-        let (mut cache, mut offset) = (Redis::new(&self.redis[(member + 1) % MEMBERS]), 0);
+        let mut cache = Redis::new(&self.redis[(member + 1) % MEMBERS]);
+        let mut offset = 0;
         let record =
             |order, store, start, present| self.history.borrow_mut().read(order, store, start..Instant::now(), present);
         while !self.shared.is_over() {

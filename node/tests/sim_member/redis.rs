@@ -102,7 +102,8 @@ impl RedisClients {
         }
         let call = self.open.remove(&socket).unwrap();
         self.idle.push(socket);
-        let (history, lines) = (&mut self.history, Vec::from_iter(call.received.lines()));
+        let history = &mut self.history;
+        let lines = Vec::from_iter(call.received.lines());
         let checked = match lines[..] {
             _ if !call.letters.is_empty() => check_series(&call.letters, &lines, counters),
             // Only the read after the write was rejected.

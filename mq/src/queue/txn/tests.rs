@@ -296,7 +296,8 @@ fn every_step_takes_effect_once_and_in_order() {
         let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
         let (mut deliveries, mut replies) = (Vec::new(), Vec::new());
         for now in 0..200 {
-            let (to, topic) = (rng.below(3) as usize, ["t", "u"][rng.below(2) as usize]);
+            let to = rng.below(3) as usize;
+            let topic = ["t", "u"][rng.below(2) as usize];
             match rng.below(40) {
                 0..16 => {
                     let mut steps: Vec<Step> = Vec::new();

@@ -205,7 +205,8 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
         let [stale, fresh] =
             [paused, other].map(|member| runtime.block_on(async { crate::channel(&endpoints[member]) }));
         runtime.block_on(crate::serving(&stale));
-        let (mut kafka, mut cache) = (greeted(&cluster, paused), redis(paused));
+        let mut kafka = greeted(&cluster, paused);
+        let mut cache = redis(paused);
 
         cluster.pause(paused);
         kafka.send(&produce("t", batch("old")));

@@ -211,8 +211,10 @@ impl Simulation {
                 }
             }
             // The current voters could not survive this loss.
-            Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.chaos.repaired(id),
-            Fault::FailSync(id) if self.allowed_tasks.changes && self.voters().len() < 3 => self.chaos.repaired(id),
+            Fault::LoseDisk(id) if !self.may_lose(find(self, id)) => self.withdraw_corruption(find(self, id)),
+            Fault::FailSync(id) if self.allowed_tasks.changes && self.voters().len() < 3 => {
+                self.withdraw_corruption(find(self, id))
+            }
             // It takes one copy of the data too, so it shares the injector's budget for lost disks.
             Fault::LoseDisk(id) if self.rng.coin() => {
                 let n = find(self, id);
@@ -292,6 +294,14 @@ impl Simulation {
         }
         self.deliveries(out);
         Ok(())
+    }
+
+    /// Returns a fault that was not carried out to the injector's budget. An earlier loss of the same disk still counts.
+    fn withdraw_corruption(&mut self, n: usize) {
+        let node = &self.nodes[n];
+        if node.drawn_as == node.id && !node.is_state_corrupt {
+            self.chaos.repaired(node.id);
+        }
     }
 
     pub(super) fn replace_disk(&mut self, n: usize) {

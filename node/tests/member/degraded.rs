@@ -356,6 +356,24 @@ fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
     }
 }
 
+/// If every link loses frames, those of the leader break most, because they carry the most.
+#[test]
+fn evictions_pause_if_each_new_leader_has_bad_links_too() {
+    let mut c = Cluster::new(5);
+    c.run_for(secs(15));
+    let mut leaders = Vec::new();
+    for _ in 0..200 {
+        let leader = (0..5).find(|n| groups_led(&c, *n) == 1);
+        if let Some(leader) = leader {
+            (0..5).filter(|n| *n != leader).for_each(|follower| break_link(&mut c, follower, leader));
+        }
+        c.run_for(Nanos::from_millis(100));
+        leaders.push(leader);
+    }
+    let terms = Vec::from_iter(leaders.chunk_by(PartialEq::eq).filter(|term| term[0].is_some()).map(<[_]>::len));
+    assert!(terms.len() > 2 && terms.iter().any(|steps| *steps >= 40), "terms of {terms:?} steps");
+}
+
 #[test]
 fn one_break_in_both_directions_evicts_no_leader() {
     for gap_ms in [0, 100, 200, 300, 400] {

@@ -19,6 +19,8 @@
 //!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //! 6. The promises to the old leader take a whole election timeout, so no other step waits for a tick of `health`. A
 //!    witness joins a suspicion when it learns of it, and the candidate retries at the rate of heartbeats.
+//! 7. If a member has helped to evict two different leaders in a short time, it pauses. The whole network is probably
+//!    bad, and then the links of every leader break most, because they carry the most frames.
 
 use std::collections::BTreeSet;
 
@@ -94,9 +96,22 @@ impl Replicator {
         });
         // The first campaign leaves time for the other witnesses to join, so that all pick the same candidate.
         let first_campaign_at = now.after(self.factory.config.heartbeat);
-        if let Some(suspicion) = &mut self.health.suspicion {
-            suspicion.quorum_since = has_quorum.then_some(suspicion.quorum_since.unwrap_or(now));
-            suspicion.campaign_at = has_quorum.then_some(suspicion.campaign_at.unwrap_or(first_campaign_at));
+        let Some(suspicion) = &mut self.health.suspicion else { return };
+        suspicion.quorum_since = has_quorum.then_some(suspicion.quorum_since.unwrap_or(now));
+        suspicion.campaign_at = has_quorum.then_some(suspicion.campaign_at.unwrap_or(first_campaign_at));
+        if has_quorum {
+            let peer = suspicion.peer;
+            self.note_eviction(now, peer);
+        }
+    }
+
+    /// Rule 7.
+    fn note_eviction(&mut self, now: Nanos, peer: NodeId) {
+        let pause = Nanos(PAUSE_UNITS * self.health.unit.0);
+        let previous = self.health.last_eviction.replace((peer, now));
+        if previous.is_some_and(|(other, at)| other != peer && now.since(at).0 < 2 * pause.0) {
+            tracing::debug!(%peer, "evicting a second leader in a short time; pausing further evictions");
+            self.health.no_suspicion_before = now.after(pause);
         }
     }
 
@@ -181,6 +196,8 @@ impl Replicator {
 
 /// A suspicion lasts this many minimum election timeouts.
 const SUSPICION_UNITS: u64 = 4;
+/// The pause of rule 7, in minimum election timeouts. The two evictions must be within twice that time.
+const PAUSE_UNITS: u64 = 5;
 /// A candidate that has received this member's vote has one part in this many of the minimum election timeout to win.
 const VOTE_GRACE_PARTS: u64 = 3;
 

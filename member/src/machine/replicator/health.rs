@@ -81,8 +81,10 @@ pub(super) struct HealthMonitor {
     transfers_on_report: bool,
     /// The peer that this member would replace as a leader.
     pub(super) suspicion: Option<Suspicion>,
-    /// The end of the pause after a suspicion that has left a group without a leader.
+    /// The end of the pause after a suspicion that has left a group without a leader, or after repeated evictions.
     pub(super) no_suspicion_before: Nanos,
+    /// The peer whose suspicion has last had a quorum, and when.
+    pub(super) last_eviction: Option<(NodeId, Nanos)>,
 }
 
 /// How suitable a peer is as a leader, best first.
@@ -186,6 +188,7 @@ impl HealthMonitor {
             transfers_on_report: false,
             suspicion: None,
             no_suspicion_before: Nanos::ZERO,
+            last_eviction: None,
         }
     }
 

@@ -5,8 +5,8 @@
     backlog       pgbench commits 16,000 orders while Triune is down, and Triune then applies them; once more
                   while an old snapshot keeps every deleted row
     cost          the CPU time of PostgreSQL, with the reader's work and vacuum: an update with calls, beside the same
-                  with an insert into a plain outbox table that nobody reads; and one statement that updates 200,000
-                  tracked rows, each with a record and a cache key
+                  with an insert into a plain outbox table that nobody reads; and an update of one or 10,000 tracked
+                  rows of 21 columns, beside the same with the user's own trigger that calls triune.invalidate
     instructions  PostgreSQL's instructions for the same updates, without the kernel, vacuum and the reader's periodic
                   work. The reader has a round after every 20. This row does not need a quiet machine
     idle          the CPU time of PostgreSQL without writes, with none or all of 100 tables of 21 columns tracked
@@ -60,12 +60,13 @@ TRANSACTIONS = {
         "SELECT triune.redis(0, 'DEL', 'order:' || :id)",
         "SELECT triune.redis(0, 'LPUSH', 'jobs', :id::text)",
     ],
-    "a tracked row, alone": ["UPDATE tracked SET n = n + 1 WHERE id = :id"],
+    "a tracked row": ["UPDATE tracked SET n = n + 1 WHERE id = :id"],
+    "a row with its own trigger": ["UPDATE triggered SET n = n + 1 WHERE id = :id"],
 }
 PUBLISH_ORDER = f"SELECT triune.publish('orders', '42', {PAYLOAD})"
 ROUND_TRANSACTIONS = 20
 # The reader calls these by the clock, so they belong to the row `idle`.
-PERIODIC_FUNCTIONS = "maintain", "backfill", "backlog"
+PERIODIC_FUNCTIONS = "maintain", "backlog"
 BINARIES = {"now": triune_binary()} | ({"old": os.environ["TRIUNE_OLD"]} if "TRIUNE_OLD" in os.environ else {})
 
 
@@ -249,9 +250,14 @@ def create_tables(postgres):
     postgres.sql(f"""{OUTBOX.format("outbox")};
         CREATE TABLE accounts (id int PRIMARY KEY, n int);
         INSERT INTO accounts SELECT generate_series(1, 10000), 0;
-        CREATE TABLE tracked (id int PRIMARY KEY, n int, state text);
-        INSERT INTO tracked SELECT generate_series(1, 200000), 0, 'paid';
-        SELECT triune.track('tracked', 'orders', invalidate => 'order:{{id}}', database => 0, backfill => false)""")
+        CREATE TABLE tracked (id int PRIMARY KEY, n int, {", ".join(f"c{n} text DEFAULT 'paid'" for n in range(19))});
+        INSERT INTO tracked SELECT generate_series(1, 10000), 0;
+        CREATE TABLE triggered (LIKE tracked INCLUDING ALL);
+        INSERT INTO triggered TABLE tracked;
+        SELECT triune.track('tracked', invalidate => 'order:{{id}}', database => 0);
+        CREATE FUNCTION invalidate() RETURNS trigger LANGUAGE plpgsql
+            AS $$ BEGIN PERFORM triune.invalidate(0, 'order:' || NEW.id); RETURN NULL; END $$;
+        CREATE TRIGGER invalidate AFTER UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION invalidate()""")
 
 
 def cost_of(cluster, postgres, statements, clients, transactions_each):
@@ -259,7 +265,7 @@ def cost_of(cluster, postgres, statements, clients, transactions_each):
     script = "\\set id random(1, 10000)\n" + ";\n".join(["BEGIN", *statements, "COMMIT"])
     flags = "-n", "-Mprepared", f"-c{clients}", "-j2", "-f-", f"-t{transactions_each}"
     ours = postgres.sql("SELECT 'triune.' || tablename FROM pg_tables WHERE schemaname = 'triune'")
-    tables = ["accounts", "outbox", *(name for [name] in ours)]
+    tables = ["accounts", "outbox", "tracked", "triggered", *(name for [name] in ours)]
     before = usage(postgres.pids()).cpu_seconds
     postgres.run("pgbench", *flags, postgres.url, input=script)
     await_source(cluster)
@@ -275,8 +281,9 @@ def cost():
             create_tables(postgres)
             for work, statements in TRANSACTIONS.items():
                 rows[f"{work}, {binary}"].append([cost_of(cluster, postgres, statements, 16, 250 * SECONDS)])
-            bulk_us = cost_of(cluster, postgres, ["UPDATE tracked SET n = n + 1"], 1, 1)
-            rows[f"a tracked row of 200,000, {binary}"].append([bulk_us / 200_000])
+            for table_name in "tracked", "triggered":
+                bulk_us = cost_of(cluster, postgres, [f"UPDATE {table_name} SET n = n + 1"], 1, 5)
+                rows[f"a {table_name} row of 10,000, {binary}"].append([bulk_us / 10_000])
     table(["", "PostgreSQL's CPU µs"], dict(sorted(rows.items())))
 
 
@@ -345,9 +352,8 @@ def idle():
             postgres.sql("".join(f"CREATE TABLE t{number} (id int PRIMARY KEY, {columns});" for number in range(100)))
             start_source(cluster, postgres.url)
             untracked = idle_percent(cluster, postgres)
-            postgres.sql("".join(f"SELECT triune.track('t{number}', topic => 'orders');" for number in range(100)))
-            running = "SELECT 1 FROM triune.tracked WHERE backfill = 'running'"
-            cluster.until("the backfills are done", lambda: not postgres.sql(running))
+            track = "SELECT triune.track('t{}', invalidate => 'order:{{id}}', database => 0);"
+            postgres.sql("".join(map(track.format, range(100))))
             tracked = idle_percent(cluster, postgres)
             rows[f"idle, {binary}"].append([untracked, tracked, tracked / untracked])
     table(["% of a core", "no tracked table", "100 tracked tables", "ratio"], rows)

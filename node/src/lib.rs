@@ -33,7 +33,7 @@
 // | `client`        | the typed client of all stores
 // | `all_stores`    | wires up the next three, which need all three stores
 // | `commit`        | one transaction across the stores
-// | `sources`       | change data capture from SQL databases
+// | `sources`       | the outboxes of SQL databases
 // | `backup`        | the formats of backups, serving them and restoring them
 // | `encryption`    | keys and files in the age format
 // | `admin`         | the admin API, the health checks and the metrics

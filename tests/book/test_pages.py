@@ -73,10 +73,7 @@ postgres_runs initdb --no-sync --auth=trust --encoding=UTF8 --username=root db >
 postgres_runs pg_ctl start --wait --pgdata=db --options="-c unix_socket_directories=" >&2
 psql() { "$TRIUNE_POSTGRES_DIR/psql" "$@"; }
 """
-# The third record is the backfill's.
-EFFECTS = """until psql -XAtc 'SELECT backfill FROM triune.tracked' shop | grep -qx done; do sleep 0.1; done
-redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen jobs; triune consume orders
-"""
+EFFECTS = "redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen jobs; triune consume orders\n"
 
 
 def sessions():
@@ -86,7 +83,9 @@ def sessions():
     stores = "".join(page(f"docs/using/{name}.md") for name in ("key-value", "cache"))
     stores += page("docs/using/queue.md", end="## Kafka transactions")
     shop = page("docs/using/guide.md", "## Connect PostgreSQL", "Install Triune's SQL functions")
-    sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql")
+    sources = page("docs/using/sources.md", end="## Read your own writes", languages="sh|sql") + page(
+        "docs/using/tracking.md", languages="sql"
+    )
     return {
         "readme": (PYTEST + page("README.md"), r"order/42\npaid\npaid\npaid\n0\n$"),
         "order": (page("examples/order/README.md", end="## On etcd"), r"the three stores agree\n"),
@@ -105,7 +104,7 @@ def sessions():
         "stores": ("another_terminal triune dev\n" + stores, r"running\nOK\n2\n.*placed\npaid\n.*payments"),
         "sql": (
             POSTGRES + shop + sources + page("README.md", languages="sql") + EFFECTS,
-            r'OK\npaid\n1\n({[^\n]*"paid".*?\n){3}$',
+            r'OK\npaid\n1\n({[^\n]*"paid".*?\n){2}$',
         ),
     }
 

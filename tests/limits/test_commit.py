@@ -152,14 +152,6 @@ def test_source_transaction(cluster, postgres, redis):
     assert revisions != {0}
 
 
-def test_tracked_row(cluster, postgres, redis):
-    postgres.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, body text); SELECT triune.track('t', topic => 't', backfill => false)"
-    )
-    apply(cluster, postgres, redis, "INSERT INTO t VALUES (1, repeat('x', 999800))")
-    assert redis.execute_command("MQ.PRODUCE", "t", "k", "next") == [0, 1]
-
-
 @pytest.mark.usefixtures("mariadb")
 def test_mariadb_call(cluster):
     """It tries only the stored procedure, because a default build has no driver for MariaDB."""

@@ -13,7 +13,7 @@ NOT_TRANSACTIONAL = "VACUUM", "CLUSTER", "REINDEX", "CREATE INDEX CONCURRENTLY"
 
 @dataclass
 class Migration:
-    """`hides_changes` says that a track may miss changes, from the first step until `track` is called again."""
+    """`hides_changes` says that rows may change without their track seeing it."""
 
     steps: list
     hides_changes: bool = False
@@ -44,14 +44,14 @@ def change_type(random, table):
 
 
 def rewrite_values(random, table):
-    """It moves rows out of a filter without any trigger."""
+    """It changes rows without any trigger."""
     return Migration([f"ALTER TABLE {table} ALTER n TYPE int USING n + {random.randint(1, 4)}"], hides_changes=True)
 
 
 def rename_and_revert(random, table):
-    column = random.choice(["state", "secret"])
+    column = random.choice(["state", "id"])
     steps = [f"ALTER TABLE {table} RENAME {column} TO renamed", f"ALTER TABLE {table} RENAME renamed TO {column}"]
-    return Migration(steps, hides_changes=column == "state")
+    return Migration(steps, hides_changes=column == "id")
 
 
 def change_constraints(random, table):
@@ -70,9 +70,8 @@ def rebuild_primary_key(_, table):
 
 
 def change_owner(random, table):
-    """The track's role can then no longer read the rows that a TRUNCATE removes."""
     owner = random.choice(["app", "heir"])
-    return Migration([f"ALTER TABLE {part} OWNER TO {owner}" for part in with_partitions(table)], hides_changes=True)
+    return Migration([f"ALTER TABLE {part} OWNER TO {owner}" for part in with_partitions(table)])
 
 
 def disable_triggers(random, table):

@@ -10,7 +10,7 @@
 Only the tests themselves connect as the superuser `postgres`.
 """
 
-import json
+import re
 import subprocess
 
 import psycopg
@@ -20,7 +20,7 @@ from psycopg.rows import namedtuple_row
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from support import HOST
+from support import HOST, ROOT
 from support.postgres import migration
 
 CACHE_DATABASE = 8
@@ -45,6 +45,13 @@ def on_each_version(suite):
     """Runs a test with the system's PostgreSQL in this suite, and with the newest one in `long`."""
     versions = [pytest.param("system", marks=getattr(pytest.mark, suite)), pytest.param("18", marks=pytest.mark.long)]
     return pytest.mark.parametrize("postgres_version", versions)
+
+
+def book_block(page, start):
+    """Returns the code block of a page that begins with this text."""
+    blocks = re.findall(r"^```\w+\n(.*?)^```$", (ROOT / "docs" / page).read_text(), re.M | re.S)
+    [block] = [block for block in blocks if block.startswith(start)]
+    return block
 
 
 class Source:
@@ -72,17 +79,6 @@ class Source:
         port = self.cluster.ports[0]["redis"]
         return redis.Redis(HOST, port, database, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True)
 
-    def await_backfills(self):
-        """Waits until each has ended or failed. Triune looks for such work once a second, so this helps it."""
-        running = "SELECT 1 FROM triune.tracked WHERE backfill = 'running' AND failure IS NULL"
-        with self.connect("reader") as sql:
-
-            def have_ended():
-                has_more = all(sql.execute("SELECT triune.backfill(true)").fetchone()[0] for _ in range(100))
-                return not has_more and not sql.execute(running).fetchone()
-
-            self.cluster.until("the backfills have ended", have_ended)
-
     def catch_up(self):
         """Waits until the earlier commits are applied or rejected, and the database knows it."""
         with self.cache() as cache:
@@ -96,9 +92,12 @@ class Source:
         rejected = self.run("installer", "SELECT * FROM triune.rejected LIMIT 5")
         assert not rejected, f"rejected: {rejected}"
 
-    def status(self):
-        command = [self.cluster.binary, "status", f"--endpoints={self.cluster.addresses('etcd')[0]}"]
+    def triune(self, *words):
+        command = [self.cluster.binary, *words, f"--endpoints={self.cluster.addresses('etcd')[0]}"]
         return subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout
+
+    def status(self):
+        return self.triune("status")
 
     def create_topic(self, topic):
         command = [self.cluster.binary, "topic", "create", topic, "--partitions=1", f"--brokers={self.broker}"]
@@ -121,7 +120,6 @@ class Application:
         self.source = source
         self.name = name
         self.table = f"{name}.t"
-        self.offset = 0
         # It stays open, with its cached plans, as in a connection pool.
         self.sql = source.connect("app")
         self.sql.execute(f"CREATE SCHEMA {name}; GRANT ALL ON SCHEMA {name} TO PUBLIC; SET search_path = {name}")
@@ -136,26 +134,15 @@ class Application:
         for transaction in transactions:
             self.sql.execute(transaction)
 
-    def track(self, **arguments):
-        """Calls `triune.track`, by default with the topic, with cache keys by `id`, and without a backfill."""
-        cache_keys = {"invalidate": f"{self.name}:{{id}}", "database": CACHE_DATABASE}
-        arguments = {"topic": self.name, "backfill": False} | cache_keys | arguments
-        self.sql.execute(f"SELECT triune.track('t', {', '.join(f'{it} => %({it})s' for it in arguments)})", arguments)
-        if arguments["backfill"]:
-            self.source.await_backfills()
+    def track(self, name="default"):
+        """Calls `triune.track`, with cache keys by `id`."""
+        self.sql.execute("SELECT triune.track('t', %s, %s, %s)", [f"{self.name}:{{id}}", CACHE_DATABASE, name])
 
     def tracked(self):
         """The row of `triune.tracked`."""
         self.source.catch_up()
         query = "SELECT * FROM triune.tracked WHERE relation = 't'::regclass"
         return self.sql.cursor(row_factory=namedtuple_row).execute(query).fetchone()
-
-    def new_records(self):
-        """The key and the parsed value of each record since the last call."""
-        self.source.catch_up()
-        records = self.source.records(self.name, self.offset)
-        self.offset += len(records)
-        return [(key, None if value == "NULL" else json.loads(value)) for key, _, value in records]
 
     def invalidates(self, key, statement):
         """Runs the statement, and returns whether that deletes the row's cache key."""

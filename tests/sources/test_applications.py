@@ -20,7 +20,7 @@ END $$"""
 @on_each_version("gate")
 def test_unit_test_sees_its_pending_calls(app):
     app.run("CREATE TABLE t (id int PRIMARY KEY, password text)")
-    app.track(exclude=["password"])
+    app.track()
     pending = "SELECT jsonb_strip_nulls(to_jsonb(p)) FROM triune.pending AS p ORDER BY n"
     with app.sql.transaction(force_rollback=True):
         app.run("""SELECT triune.publish('orders', 42, 'payé', headers => '{"type": "Paid"}')""")
@@ -32,7 +32,7 @@ def test_unit_test_sees_its_pending_calls(app):
         {"command": "INVALIDATE", "database": 8, "key": "order:42"},
         {"command": "LPUSH", "database": 0, "args": ["jobs", "42"]},
         {"command": "KV.PUT", "key": "k", "value": "\\xff"},
-        {"command": "CHANGE", "relation": app.table, "operation": "insert", "new_row": {"id": "1"}},
+        {"command": "INVALIDATE", "database": CACHE_DATABASE, "key": f"{app.name}:1"},
     ]
     for call, columns in zip(calls, expected, strict=True):
         assert {name: call.get(name) for name in columns} == columns
@@ -72,31 +72,6 @@ def test_migration_needs_wal_positions(source):
     source.run("postgres", WITHOUT_WAL_FUNCTIONS, "hosted")
     with pytest.raises(psycopg.Error, match="wal_level"):
         source.run("installer", migration(), "hosted")
-
-
-@on_each_version("long")
-def test_idle_source_does_not_visit_each_table(source):
-    """It counts the pages that the reader's work of each second touches. The benchmark `source` has its CPU time."""
-    source.run("installer", "CREATE DATABASE idle")
-    with source.connect("installer", "idle") as sql:
-
-        def pages():
-            work = "SELECT triune.maintain(86400000, 1 << 30), triune.backfill(true)"
-            [[explained]] = sql.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {work}").fetchone()
-            return explained["Plan"]["Shared Hit Blocks"]
-
-        def pages_after_tracking(numbers):
-            for number in numbers:
-                sql.execute(f"CREATE TABLE t{number} (id int PRIMARY KEY); SELECT triune.track('t{number}', 't')")
-            while sql.execute("SELECT count(*) FROM triune.tracked WHERE backfill = 'running'").fetchone()[0]:
-                pages()
-            sql.execute("VACUUM")
-            return min(pages() for _ in range(10))
-
-        sql.execute(migration())
-        with_one = pages_after_tracking([0])
-        # A scan of the catalog stays below this. A single look-up for each table would not.
-        assert pages_after_tracking(range(1, 100)) < with_one + 99
 
 
 @on_each_version("long")

@@ -1,8 +1,8 @@
 """A source through the lifecycle of its database: dumps, replication, backlogs, clones, restores and migrations.
 
-Most tests commit numbered steps. A step inserts a row into the tracked table `orders`, publishes its number to the
-topic `steps`, and increments the cache key `steps`. So a step that is lost, duplicated or reordered shows in three
-places.
+Most tests commit numbered steps. A step inserts a row into the tracked table `orders`, whose trigger publishes it. It
+also publishes its number to the topic `steps`, and increments the cache key `steps`. So a step that is lost, duplicated
+or reordered shows in three places.
 """
 
 import json
@@ -17,6 +17,7 @@ import psycopg
 import pytest
 import redis
 
+from sources.source import book_block
 from support import HOST, install
 from support.cluster import Cluster, background
 from support.postgres import Postgres, migration
@@ -35,9 +36,8 @@ CREATE PROCEDURE steps(first int, last int) LANGUAGE plpgsql AS $$ BEGIN
         COMMIT;
     END LOOP;
 END $$;
--- A backfill would publish some of the rows a second time.
-SELECT triune.track('orders', topic => 'orders', invalidate => 'order:{id}', database => 0, backfill => false);
-"""
+SELECT triune.track('orders', invalidate => 'order:{id}', database => 0);
+""" + book_block("using/publishing-rows.md", "CREATE FUNCTION")
 # Triune rejects this until the topic has a second partition.
 REJECTED = "SELECT triune.publish('narrow', 'key', 'value', partition => 1)"
 

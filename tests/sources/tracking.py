@@ -1,11 +1,11 @@
-"""Tables, random statements on them, and one member with a source, for the tests of change data capture.
+"""Tables, random statements on them, and one member with a source, for the tests of tracks.
 
     table      what is special
     plain      nothing
     shifted    its primary key is deferrable, so a statement can shift or swap keys
     triggered  other triggers change the same rows: before, after, for each statement and at the commit
     parted     it has partitions, one of them with another order of columns, and the same triggers
-    large      its backfill takes several chunks
+    large      it has many rows
 
 Most tables have few keys, so that statements meet. Many statements fail, as they would in an application.
 """
@@ -19,8 +19,6 @@ from sources.source import Source
 KEYS = {"plain": 40, "shifted": 40, "triggered": 40, "parted": 40, "large": 2500}
 PARTITIONS = ["parted_low", "parted_high"]
 COLUMNS = "id int NOT NULL, n int NOT NULL, state text, secret text"
-# Each value of the column `secret` begins with this.
-SECRET = "hush"
 STATES = ["'draft'", "'open'", "'paid'", "NULL", "'é \"\\ \n'"]
 TABLES = f"""
     CREATE TABLE plain ({COLUMNS}, PRIMARY KEY (id));
@@ -126,7 +124,7 @@ class Generator:
             f"n = {self.number()}",
             "n = n + 1",
             f"state = {self.pick(*STATES)}",
-            f"secret = '{SECRET}{self.number()}'",
+            f"secret = 'hush{self.number()}'",
             "n = n",
         ]
         if "alter" in self.rare and table != "large":
@@ -186,7 +184,7 @@ class Generator:
     def rows(self, table):
         first = self.key(table)
         keys = {(first + self.random.randrange(6)) % KEYS[table] for _ in range(self.random.randint(1, 4))}
-        rows = ", ".join(f"({key}, {self.number()}, {self.pick(*STATES)}, '{SECRET}{key}')" for key in keys)
+        rows = ", ".join(f"({key}, {self.number()}, {self.pick(*STATES)}, 'hush{key}')" for key in keys)
         return f"(VALUES {rows}) AS v (id, n, state, secret)"
 
     def some(self, table):
@@ -244,5 +242,5 @@ class Servers(Source):
 
     def fill_tables(self):
         for table, keys in KEYS.items():
-            rows = f"SELECT id, id * 16 + 8, 'open', '{SECRET}' FROM generate_series(0, {keys - 1}) AS id"
+            rows = f"SELECT id, id * 16 + 8, 'open', 'hush' FROM generate_series(0, {keys - 1}) AS id"
             self.run("app", f"INSERT INTO {table} {rows} WHERE id % 8 > 0")

@@ -87,7 +87,7 @@
 //! | `paxos-commit` | `paxos_commit`: classic and faster, with acceptors |
 //! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
 //! | `global` | `global`: one transaction across the stores of a `triune-member` |
-//! | `source` | `source`: transactional outbox and change data capture (CDC) for SQL databases |
+//! | `source` | `source`: a transactional outbox for SQL databases |
 //! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
 //! | `mariadb` | `mariadb`: MariaDB as a source |
 //! | `testing` | `global::Coordinator`, so that a simulator can run it step by step |

@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use server::Mariadb;
 use triune_txn::mariadb::{MIGRATION, MariadbOutbox};
-use triune_txn::source::{Backlog, Call, Error, FailedCall, Outbox, OutboxPosition, Page, Settlement, TxnId};
+use triune_txn::source::{Backlog, Call, Error, FailedCall, Outbox, OutboxPosition, Page, Settlement, TxnId, TxnSize};
 
 fn migrated(options: &[&str]) -> Mariadb {
     let server = Mariadb::start(options);
@@ -251,15 +251,15 @@ async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
     let mut slow = session(&server, &format!("BEGIN; {}", invalidate("slow"))).await;
     server.sql(&invalidate("fast").repeat(1_200));
     let mut outbox = outbox(&server.url());
-    let first = outbox.invalidations(None).await.unwrap();
-    let second = outbox.invalidations(first.bookmark.as_deref()).await.unwrap();
+    let first = outbox.invalidations(TxnSize::Small, None).await.unwrap();
+    let second = outbox.invalidations(TxnSize::Small, first.bookmark.as_deref()).await.unwrap();
     assert_eq!((first.has_more, second.has_more), (true, false));
     assert_eq!(Vec::from_iter(first.calls.iter().chain(&second.calls).map(words)), ["8 invalidate fast"; 1_200]);
 
     slow.query_drop("COMMIT").await.unwrap();
-    let third = outbox.invalidations(second.bookmark.as_deref()).await.unwrap();
+    let third = outbox.invalidations(TxnSize::Small, second.bookmark.as_deref()).await.unwrap();
     assert_eq!(Vec::from_iter(third.calls.iter().map(words)), ["8 invalidate slow"]);
-    assert!(outbox.invalidations(third.bookmark.as_deref()).await.unwrap().calls.is_empty());
+    assert!(outbox.invalidations(TxnSize::Small, third.bookmark.as_deref()).await.unwrap().calls.is_empty());
     let open = session(&server, &format!("BEGIN; {}", invalidate("open"))).await;
     assert_eq!(outbox.read(1, 1).await.unwrap().more_until, Some(1_201), "a read does not wait for an open call");
     drop(open);

@@ -1,6 +1,6 @@
 //! The page of the SQL sources: the state and lag of each, its tracked tables, and why it has rejected transactions.
 //!
-//! Only root gets the lists of tables and reasons, because they quote topics and keys. The role `monitor` sees the source's
+//! Only root gets the lists of tables and reasons, because they quote keys. The role `monitor` sees the source's
 //! problems, as on the first page, and one of those names the first failing table and its failure.
 
 use axum::response::Response;
@@ -8,13 +8,12 @@ use futures_util::future::join;
 use maud::{Markup, Render as _, html};
 use triune_txn::source::{Details, Rejection, Report, Track};
 
-use super::queue::topic_link;
 use super::request::{Failure, Page, PageRequest};
 use crate::blocking::blocking;
 use crate::cluster::Cluster;
 use crate::figures::tone_of_source;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Figure, Row, Tone, figures, key, optional, prose, table};
+use crate::markup::{Figure, Row, Tone, figures, key, prose, table};
 use crate::plot::Plotter;
 use crate::problems;
 use crate::text::{count, delay, utc, visible};
@@ -110,14 +109,12 @@ fn tracks(tracks: &[Track]) -> Markup {
     let row = |track: &Track| {
         let cells = [
             key(track.table.as_bytes()),
-            optional(track.topic.as_deref().map(topic_link)),
-            optional(track.invalidate.as_deref().map(|template| key(template.as_bytes()))),
-            count(track.backfilled_rows).render(),
-            html! { (track.state) @if let Some(problem) = &track.problem { ": " (visible(problem)) } },
+            key(track.invalidate.as_bytes()),
+            html! { @if let Some(failure) = &track.failure { "failing: " (visible(failure)) } @else { "ok" } },
         ];
-        Row { cells, is_bad: track.problem.is_some() }
+        Row { cells, is_bad: track.failure.is_some() }
     };
-    let columns = [Name("Table"), Name("Topic"), Name("Invalidates"), Number("Backfilled rows"), Text("State")];
+    let columns = [Name("Table"), Name("Invalidates"), Text("State")];
     html! {
         h3 { "Tracked tables" }
         (table("tracks", columns, tracks.iter().map(row)))

@@ -24,8 +24,6 @@ impl Cap {
     pub(crate) const REPEATED: Self = Self { factor: 256, constant: 4 << 10 };
     /// A compressed record batch: the limit of its records in a vector that doubles, and the codec's buffers.
     pub(crate) const INFLATED: Self = Self { factor: 16, constant: 4 * triune_mq::testing::INFLATED_BYTES_MAX };
-    /// A tracked row: copies of Kafka Connect's schema for each column, and three templates filled up to their limit.
-    pub(crate) const RENDERED: Self = Self { factor: 1024, constant: 8 << 20 };
     /// A restore: such protobuf in users and roles, and the buffers for reading a file.
     pub(crate) const RESTORE: Self = Self { factor: 256, constant: 192 << 10 };
 

@@ -7,7 +7,6 @@ mod backup;
 mod batch;
 pub(crate) mod cap;
 mod certificate;
-mod change;
 mod commit;
 mod consensus;
 mod etcd;
@@ -41,7 +40,6 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "hard-state", run: consensus::hard_state, seeds: consensus::hard_state_seeds },
     Target { name: "commit", run: commit::message, seeds: commit::message_seeds },
     Target { name: "commit-log", run: commit::log, seeds: commit::log_seeds },
-    Target { name: "sql-change", run: change::change, seeds: change::seeds },
     Target { name: "member", run: member::message, seeds: member::message_seeds },
     Target { name: "snapshot", run: member::snapshot, seeds: member::snapshot_seeds },
     Target { name: "transfer", run: transfer::stream, seeds: transfer::seeds },

@@ -175,7 +175,7 @@ enum Action {
     /// List the cache's hash slots, spread them over the data groups, or move them
     #[command(subcommand)]
     Slots(slots::Action),
-    /// Manage change data capture from SQL databases
+    /// Manage the SQL databases whose transactions Triune applies
     #[command(subcommand)]
     Source(source::Action),
     /// Create, list, describe, alter or delete topics

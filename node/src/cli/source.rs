@@ -26,7 +26,7 @@ pub(super) enum Action {
     Resume {
         /// Source name, as in --source NAME=URL
         name: String,
-        /// After a restore, skip the calls that the old cluster applied after the backup
+        /// Give up the calls that are missing from the database, or that the old cluster applied after a restored backup
         #[arg(long)]
         skip: bool,
         #[command(flatten)]
@@ -121,7 +121,9 @@ fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
             print_line(&format!("\n{name} is {state}: {reason}"));
         }
         match state.as_str() {
-            "stopped" => print_line(&format!("Unless this is a drill, run `triune source resume {name}`")),
+            "stopped" => {
+                print_line(&format!("Unless this is a drill, correct that and run `triune source resume {name}`"))
+            }
             "removed" => print_line(&format!("\n{name} is not read, because the leader has no --source {name}=URL")),
             _ => {}
         }

@@ -125,16 +125,18 @@ def variables(cluster, postgres, protocol, security):
     return os.environ | {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{address}"}
 
 
-def track_orders(cluster, postgres, language):
+def publish_orders(cluster, postgres, language):
     run(cluster.binary, "topic", "create", language, "--partitions=1", f"--endpoints={cluster.addresses('etcd')[0]}")
     postgres.sql(f"""CREATE TABLE {language}_orders (id int PRIMARY KEY);
-        SELECT triune.track('{language}_orders', '{language}', backfill => false)""")
+        CREATE FUNCTION publish_{language}() RETURNS trigger LANGUAGE plpgsql
+            AS $$ BEGIN PERFORM triune.publish('{language}', NEW.id, to_jsonb(NEW)); RETURN NULL; END $$;
+        CREATE TRIGGER publish AFTER INSERT ON {language}_orders FOR EACH ROW EXECUTE FUNCTION publish_{language}()""")
 
 
 @pytest.mark.parametrize("security", ["plaintext", "tls"])
 @pytest.mark.parametrize("protocol", ["http", "grpc"])
 def test_python(cluster, postgres, variables):
-    track_orders(cluster, postgres, "python")
+    publish_orders(cluster, postgres, "python")
     addresses = [cluster.addresses(port)[0] for port in ("redis", "etcd", "kafka")]
     run(
         sys.executable,
@@ -154,7 +156,7 @@ def test_python(cluster, postgres, variables):
 
 @pytest.mark.parametrize(("protocol", "security"), [("http", "plaintext")])
 def test_java(cluster, postgres, variables):
-    track_orders(cluster, postgres, "java")
+    publish_orders(cluster, postgres, "java")
     [agent] = libraries().glob("agent/*.jar")
     options = [
         f"-javaagent:{agent}",

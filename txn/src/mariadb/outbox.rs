@@ -1,6 +1,6 @@
 //! Reads the outbox of a MariaDB server. Each call is one statement, which runs a procedure of `migration.sql`.
 //!
-//! MariaDB keeps no history of applied calls and tracks no tables, so `maintain` and `backfill` have nothing to do.
+//! MariaDB keeps no history of applied calls and tracks no tables, so `maintain` has nothing to do.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::commands;
 use super::connector::{Connector, in_time};
 use crate::source::{
     Backlog, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection, Retention,
-    Settlement, TxnId,
+    Settlement, TxnId, TxnSize,
 };
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again.
@@ -85,7 +85,7 @@ impl Outbox for MariadbOutbox {
             count += 1;
         }
         transactions.truncate(count);
-        Ok(Page { position: OutboxPosition { cluster, batch }, transactions, more_until, is_probed })
+        Ok(Page { position: OutboxPosition { cluster, batch }, transactions, more_until, is_probed, missing: None })
     }
 
     async fn settle(
@@ -102,6 +102,11 @@ impl Outbox for MariadbOutbox {
         let from_batch = (!takes_over).then_some(from.batch);
         let values = (&from.cluster, from_batch, &to.cluster, to.batch, ids, reasons, rewind_batch);
         Ok(self.call("CALL triune.settle(?, ?, ?, ?, ?, ?, ?)", values.into()).await?.0)
+    }
+
+    /// A transaction's calls are in its own row, so they cannot be missing.
+    async fn skip_missing(&mut self, _at: &OutboxPosition) -> Result<(), Error> {
+        Ok(())
     }
 
     async fn probe(&mut self) -> Result<(), Error> {
@@ -126,7 +131,11 @@ impl Outbox for MariadbOutbox {
 
     /// The bookmark lists the ranges of `seq` that were not returned yet. The highest returned `seq` would not do,
     /// because a lower one can become visible later.
-    async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error> {
+    async fn invalidations(&mut self, size: TxnSize, bookmark: Option<&str>) -> Result<Invalidations, Error> {
+        // Each row is a transaction of its own, and none is applied in parts.
+        if size == TxnSize::Bulk {
+            return Ok(Invalidations::default());
+        }
         let known = bookmark.and_then(|bookmark| serde_json::from_str::<Vec<(i64, i64)>>(bookmark).ok());
         let mut ranges = known.unwrap_or_else(|| vec![(1, i64::MAX)]);
         let values = (json!(ranges).to_string(),);
@@ -146,10 +155,6 @@ impl Outbox for MariadbOutbox {
     }
 
     async fn maintain(&mut self, _retention: Retention) -> Result<bool, Error> {
-        Ok(false)
-    }
-
-    async fn backfill(&mut self, _checks_all: bool) -> Result<bool, Error> {
         Ok(false)
     }
 }

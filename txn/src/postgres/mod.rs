@@ -8,8 +8,6 @@
 //!
 //! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
 
-#[cfg(feature = "source")]
-mod change;
 mod connector;
 #[cfg(feature = "source")]
 mod outbox;
@@ -18,10 +16,10 @@ mod parts;
 mod passfile;
 #[cfg(feature = "driver")]
 mod resource;
+#[cfg(feature = "source")]
+mod settling;
 mod tls;
 
-#[cfg(all(feature = "source", feature = "testing"))]
-pub use change::decode_change;
 pub use connector::{Connector, Error, Session};
 #[cfg(feature = "source")]
 pub use outbox::{MIGRATION, PostgresOutbox};

@@ -56,8 +56,8 @@ pub enum CursorState {
     },
     /// An operator has resumed the source, and no reader has started it yet.
     Resumed {
-        /// Whether the calls that this cluster lacks are skipped instead of replayed.
-        skips_history: bool,
+        /// Whether it gives up the calls that this cluster lacks after a restore, or else those missing from the database.
+        skips: bool,
     },
 }
 
@@ -99,7 +99,7 @@ pub(super) struct CursorRow {
     #[prost(bool, tag = "11")]
     is_promoted: bool,
     #[prost(bool, tag = "12")]
-    skips_history: bool,
+    skips: bool,
     #[prost(bool, tag = "13")]
     is_foreign: bool,
 }
@@ -171,7 +171,7 @@ impl From<Cursor> for CursorRow {
     fn from(cursor: Cursor) -> Self {
         Self {
             is_resumed: cursor.is_resumed(),
-            skips_history: matches!(cursor.state, CursorState::Resumed { skips_history: true }),
+            skips: matches!(cursor.state, CursorState::Resumed { skips: true }),
             stopped: if let CursorState::Stopped { reason } = cursor.state { Some(reason) } else { None },
             is_promoted: cursor.lineage == Lineage::Promoted,
             is_foreign: cursor.lineage == Lineage::Restored,
@@ -196,7 +196,7 @@ impl From<CursorRow> for Cursor {
         };
         let state = match row.stopped {
             Some(reason) => CursorState::Stopped { reason },
-            None if row.is_resumed => CursorState::Resumed { skips_history: row.skips_history },
+            None if row.is_resumed => CursorState::Resumed { skips: row.skips },
             None => CursorState::Running,
         };
         let CursorRow { owner, batch, floor, adopted, applied, rejected, rewind, was_started, .. } = row;
@@ -260,8 +260,8 @@ mod tests {
         let cases: [(_, _, &[u8]); 4] = [
             (CursorState::Running, Lineage::Own, b""),
             (CursorState::Stopped { reason: "why".into() }, Lineage::Restored, b"\x2a\x03why\x68\x01"),
-            (CursorState::Resumed { skips_history: false }, Lineage::Promoted, b"\x30\x01\x58\x01"),
-            (CursorState::Resumed { skips_history: true }, Lineage::Own, b"\x30\x01\x60\x01"),
+            (CursorState::Resumed { skips: false }, Lineage::Promoted, b"\x30\x01\x58\x01"),
+            (CursorState::Resumed { skips: true }, Lineage::Own, b"\x30\x01\x60\x01"),
         ];
         for (state, lineage, bytes) in cases {
             let cursor = Cursor { state, lineage, ..Cursor::default() };

@@ -1,4 +1,4 @@
-//! Transactional outbox and change data capture (CDC): applies the commands that SQL transactions record, exactly once,
+//! A transactional outbox: applies the commands that SQL transactions record, exactly once,
 //! atomically and in commit order.
 //!
 //! A SQL transaction writes its [`Call`]s into an [`Outbox`], so they are committed with its rows. A row stays there
@@ -17,7 +17,7 @@
 //!    needs no leader and no clock: two readers only waste work.
 //! 4. A failover or a restore rolls the position back together with the rows. The kept ids then delete those rows
 //!    again.
-//! 5. Where the position and the cursor do not prove all this, the source stops until an operator resumes it.
+//! 5. Where the position and the cursor do not prove all this, or a commit's calls are missing, the source stops until an operator resumes it.
 //! 6. A cluster that was restored from a backup has the database replay its history from the backup's cursor on. It
 //!    waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
 //! 7. A cluster on a copy of another's disks cannot be distinguished from it by any number. So a reader of a cluster
@@ -45,7 +45,7 @@ mod waits;
 pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
     Backlog, Call, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection,
-    Retention, Settlement, Track, TxnId,
+    Retention, Settlement, Track, TxnId, TxnSize,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};

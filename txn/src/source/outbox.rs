@@ -21,16 +21,21 @@ pub trait Outbox: Send {
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
-    /// Acknowledges finished batches. In one durable SQL transaction: locks the position and, if it equals `from`,
-    /// applies `settlement`, clears the clone probe, and sets the position to `to`. Returns whether it did.
+    /// Acknowledges finished batches, if the position equals `from`: applies `settlement`, and then clears the clone
+    /// probe and sets the position to `to`, all durably. Returns whether it did. After an error, a part of the
+    /// settlement may have been applied.
     ///
-    /// Ids that are not in the outbox are skipped. A settlement can have 100,000 ids.
+    /// It removes only calls that a page has had. Ids that are not in the outbox are skipped. A settlement can have
+    /// 100,000 ids.
     async fn settle(
         &mut self,
         from: &OutboxPosition,
         to: &OutboxPosition,
         settlement: &Settlement,
     ) -> Result<bool, Error>;
+
+    /// Gives up some of what [`Page::missing`] describes, if the position equals `at`. The dead-letter table records it.
+    async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), Error>;
 
     /// Checks whether another reader serves the outbox: pages have [`Page::is_probed`] until the next settlement.
     async fn probe(&mut self) -> Result<(), Error>;
@@ -44,18 +49,22 @@ pub trait Outbox: Send {
     /// Requeues the rejected transactions ahead of all pending ones. Returns the number of transactions.
     async fn retry(&mut self) -> Result<u64, Error>;
 
-    /// Returns the invalidations of pending transactions, which stay in the outbox. It writes nothing.
+    /// Returns the invalidations of pending transactions of this size, which stay in the outbox. It writes nothing.
     ///
-    /// With the bookmark of an earlier response, it leaves out what was returned up to that response.
-    async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error>;
+    /// With the bookmark of an earlier response for the same size, it leaves out what was returned up to that response.
+    async fn invalidations(&mut self, size: TxnSize, bookmark: Option<&str>) -> Result<Invalidations, Error>;
 
     /// Removes some of the history that exceeds `retention`, and reclaims space. Returns whether more is left to do.
     async fn maintain(&mut self, retention: Retention) -> Result<bool, Error>;
+}
 
-    /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
-    ///
-    /// With `checks_all`, it also looks for new partitions of tracked tables, and retries the backfills that have failed.
-    async fn backfill(&mut self, checks_all: bool) -> Result<bool, Error>;
+/// Separates the invalidations that many users wait for from those of a bulk update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnSize {
+    /// A transaction with few calls. For PostgreSQL, that is up to 100.
+    Small,
+    /// Any other transaction.
+    Bulk,
 }
 
 /// Identifies a [`PendingTxn`] in its database. A random part keeps it unique after a failover.
@@ -80,7 +89,7 @@ pub struct Call {
     pub args: Vec<Bytes>,
     /// Whether this is an `INVALIDATE` of `triune.track` or `triune.invalidate`, which runs even after a rejection.
     pub invalidates: bool,
-    /// The database's number of the row that the call came from. Several calls can share one.
+    /// The database's number for the call, which is unique in its transaction.
     pub number: i64,
 }
 
@@ -121,6 +130,9 @@ pub struct Page {
     pub more_until: Option<u64>,
     /// Whether a reader has written a clone probe since the last settlement.
     pub is_probed: bool,
+    /// Describes the next transaction if it has committed but its calls are missing. The page is then empty. An earlier
+    /// page ends before such a transaction.
+    pub missing: Option<String>,
 }
 
 /// The outcomes of the transactions in some batches.
@@ -183,8 +195,7 @@ pub struct Backlog {
     /// The number of transactions in the dead-letter table.
     #[prost(uint64, tag = "3")]
     pub rejected: u64,
-    /// Why the changes of a tracked table are not recorded as they should be, or else why its older records may be
-    /// outdated, if there is such a table.
+    /// Why the cache keys of a tracked table are not invalidated, if there is such a table.
     #[prost(string, optional, tag = "4")]
     pub tracking_failure: Option<String>,
 }
@@ -214,21 +225,12 @@ pub struct Track {
     /// The table's name, with its schema.
     #[prost(string, tag = "1")]
     pub table: String,
-    /// The topic that gets the table's changes.
-    #[prost(string, optional, tag = "2")]
-    pub topic: Option<String>,
     /// The template of the cache key that a change invalidates.
+    #[prost(string, tag = "2")]
+    pub invalidate: String,
+    /// Why the track cannot invalidate its keys.
     #[prost(string, optional, tag = "3")]
-    pub invalidate: Option<String>,
-    /// `ok`, `backfilling`, `outdated` or `failing`.
-    #[prost(string, tag = "4")]
-    pub state: String,
-    /// How many existing rows the backfill has recorded.
-    #[prost(uint64, tag = "5")]
-    pub backfilled_rows: u64,
-    /// Why the track is failing or outdated, and what to do.
-    #[prost(string, optional, tag = "6")]
-    pub problem: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// The transactions in the dead-letter table that share a reason.

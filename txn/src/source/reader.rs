@@ -4,8 +4,10 @@
 //! read ─┬─ empty, and the position is unchanged ─▶ end
 //!       └─ view ─┬─ new, resumed or promoted ─▶ write "start"
 //!                ├─ conflict, twice ─▶ write "stop"
+//!                ├─ resumed, to skip missing calls ─▶ skip
 //!                ├─ may be a clone ─▶ probe ─▶ read
 //!                ├─ the position is behind ─▶ flush ─▶ settle
+//!                ├─ calls are missing ─▶ write "stop"
 //!                ├─ probed ─▶ write an empty batch ─▶ settle
 //!                └─ commit ─┬─ applied ─▶ settle
 //!                     ▲     └─ rejected ┬─ one transaction ─▶ reject ─▶ settle
@@ -120,6 +122,9 @@ pub(super) trait ReaderIo {
         settlement: &Settlement,
     ) -> Result<bool, String>;
 
+    /// Gives up the missing calls that come next, if the outbox is still at `at`.
+    async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), String>;
+
     /// Writes a clone probe, and waits long enough for a running reader of another cluster to answer it.
     async fn probe(&mut self) -> Result<(), String>;
 
@@ -183,6 +188,8 @@ enum Verdict {
     Serve(Cursor),
     Start(Op),
     Stop(Op),
+    /// An operator has given up the calls that are missing.
+    Skip,
     End(End),
 }
 
@@ -217,10 +224,11 @@ impl Reader {
             }
 
             let View { cursor, unsettled } = io.view(page.position.clone(), ids_of(&page)).await?;
-            let cursor = match self.compare(cursor, &page.position) {
+            let cursor = match self.compare(cursor, &page) {
                 Verdict::Serve(cursor) => cursor,
                 Verdict::Start(op) => return Ok(self.start(io, op).await),
                 Verdict::Stop(op) => return Ok(end(io.write(op).await)),
+                Verdict::Skip => return io.skip_missing(&page.position).await.map(|()| End::Again),
                 Verdict::End(end) => return Ok(end),
             };
 
@@ -250,7 +258,8 @@ impl Reader {
         self.is_serving
     }
 
-    fn compare(&mut self, cursor: Option<Cursor>, position: &OutboxPosition) -> Verdict {
+    fn compare(&mut self, cursor: Option<Cursor>, page: &Page) -> Verdict {
+        let position = &page.position;
         let previous = self.previous.replace(View { cursor: cursor.clone(), ..View::default() });
         let is_unchanged = previous.is_some_and(|previous| previous.cursor == cursor);
         let conflict = Conflict::find(&self.owner, cursor.as_ref(), position);
@@ -262,6 +271,12 @@ impl Reader {
                 // A stopped source applies nothing, so later rounds read as little as possible.
                 self.window = 1;
                 Verdict::End(End::Stopped(reason))
+            }
+            // With a conflict, the skip is about the history. With a lower position, the calls may have been applied.
+            (Some(cursor @ Cursor { state: CursorState::Resumed { skips: true }, .. }), None)
+                if page.missing.is_some() && *position == cursor.position() =>
+            {
+                Verdict::Skip
             }
             // If the conflict remains, the cursor adopts the outbox position. If its cause was corrected, such as a
             // wrong URL, nothing is adopted and all guarantees hold.
@@ -332,6 +347,9 @@ impl Reader {
 
     /// Handles a page whose position equals the cursor.
     async fn serve(&mut self, io: &mut impl ReaderIo, mut page: Page) -> Result<End, String> {
+        if let Some(missing) = &page.missing {
+            return Ok(self.stop_at_missing(io, &page.position, missing).await);
+        }
         self.is_serving = true;
         self.waits.observe(&page);
         io.complete_waits(self.waits.completed);
@@ -349,6 +367,18 @@ impl Reader {
         }
         limit_calls(&mut page, self.limits.calls_max);
         self.commit(io, page).await
+    }
+
+    /// Later transactions must not overtake the missing one, which a restore may still bring.
+    async fn stop_at_missing(&mut self, io: &mut impl ReaderIo, position: &OutboxPosition, missing: &str) -> End {
+        let reason = format!(
+            "{missing}; the table was emptied or only partly restored. Restore the rows before you resume, or give them up \
+             with --skip, which triune.rejected records"
+        );
+        // The next round must look at the cursor, even if the page is empty by then.
+        self.settled = None;
+        let stop = Stop { owner: self.owner.clone(), reason: storable(reason) };
+        end(io.write(self.op(position.batch, Change::Stop(stop))).await)
     }
 
     /// Commits the page as the next batch, or the first part of it that the stores accept.
@@ -511,12 +541,10 @@ fn failed_calls(page: &Page, errors: Vec<(usize, String)>) -> Vec<FailedCall> {
     }
     let rows = page.transactions.iter().flat_map(|waiting| waiting.calls.iter().map(|call| (waiting.id, call.number)));
     let rows = Vec::from_iter(rows);
-    let mut failed = Vec::from_iter(errors.into_iter().filter_map(|(index, reason)| {
+    let failed = errors.into_iter().filter_map(|(index, reason)| {
         rows.get(index).map(|&(id, number)| FailedCall { id, number, reason: storable(reason) })
-    }));
-    // The database keeps one reason for a row, which can represent several calls.
-    failed.dedup_by_key(|call| (call.id, call.number));
-    failed
+    });
+    failed.collect()
 }
 
 /// Sanitizes a reason for the log of group 0 and for the dead-letter table.

@@ -74,7 +74,7 @@ pub(super) enum Change {
     Advance(Advance),
     #[prost(message, tag = "5")]
     Stop(Stop),
-    /// Resumes a stopped source. With true, the database does not replay its history.
+    /// Resumes a stopped source. With true, it skips the calls that it cannot or must not get (see [`Op::skip`]).
     #[prost(bool, tag = "6")]
     Resume(bool),
     #[prost(message, tag = "7")]
@@ -178,7 +178,7 @@ impl Op {
         Self { name, batch: 0, change: Some(Change::Resume(false)) }
     }
 
-    /// Like [`Self::resume`], without the calls that another cluster has applied and this one lacks.
+    /// Like [`Self::resume`], without the calls that another cluster has applied, or else those missing from the database.
     pub const fn skip(name: String) -> Self {
         Self { name, batch: 0, change: Some(Change::Resume(true)) }
     }
@@ -214,7 +214,7 @@ impl Batch {
 }
 
 impl Settlement {
-    pub(super) const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.applied.len() + self.rejected.len()
     }
 
@@ -234,7 +234,7 @@ impl Source {
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
             // A skip has abandoned only the calls that were lost before it.
             let was_rewound_since_skip = cursor.rewind.is_none() && cursor.lineage != Lineage::Own;
-            if matches!(cursor.state, CursorState::Resumed { skips_history: true }) {
+            if matches!(cursor.state, CursorState::Resumed { skips: true }) {
                 cursor.rewind = None;
             } else if !is_adopted_again || was_rewound_since_skip {
                 // A cursor that never ran has no place in the history.
@@ -355,7 +355,7 @@ impl SourceStore {
                 source.cursor.state = CursorState::Stopped { reason };
                 source.cursor.end_promotion();
             }
-            Change::Resume(skips_history) => source.cursor.state = CursorState::Resumed { skips_history },
+            Change::Resume(skips) => source.cursor.state = CursorState::Resumed { skips },
             Change::Forget(()) => {
                 batches.extend(source.batches.keys());
                 self.sources.remove(&name);

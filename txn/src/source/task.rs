@@ -1,9 +1,9 @@
 //! Runs the rounds of one source while this member leads group 0: provides the reader's I/O, and paces it.
 //! `Sources` starts the task, and drops it when the leadership ends.
 //!
-//! While the sink blocks a round, the task applies the cache invalidations of all pending transactions early, so that
-//! the cache does not stay stale. They are applied again in commit order. Between rounds it does maintenance: it
-//! expires the database's history and drives the backfills of tracked tables.
+//! The cache must not stay stale while transactions wait, so the task applies their invalidations early. It does so
+//! for all of them while the sink blocks a round, and for the small ones while the rounds are behind, as after a bulk
+//! update. They are applied again in commit order. Between rounds it also expires the database's history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_member::{MemberClient, Topology};
 
 use super::client::StoreClient;
-use super::outbox::{Call, Error, FailedCall, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId};
+use super::outbox::{Call, Error, FailedCall, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId, TxnSize};
 use super::reader::{CloneCheck, End, Limits, LogEvent, Outcome, Reader, ReaderIo};
 use super::store::{Op, Part, View};
 use crate::global::Transaction;
@@ -67,22 +67,22 @@ pub(super) struct Task<'a> {
     outbox: Box<dyn Outbox>,
     store: StoreClient,
     sink: &'a dyn Sink,
-    /// Where the early invalidations continue. `None` starts with the first pending transaction.
-    bookmark: Option<String>,
-    sink_state: SinkState,
+    bookmarks: Bookmarks,
+    /// Whether the sink has failed in the current round.
+    has_sink_failed: bool,
 }
 
-/// What the sink has done in the current round.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SinkState {
-    Idle,
-    Applied,
-    Failed,
+/// Where the early invalidations continue. `None` starts with the first pending transaction.
+#[derive(Default)]
+struct Bookmarks {
+    small: Option<String>,
+    bulk: Option<String>,
+    /// Whether a batch was applied since they started. It may have set a key that they had already deleted.
+    is_overtaken: bool,
 }
 
-/// Work that is due about once a second, and after each round while it has more to do.
-struct PeriodicJob {
-    name: &'static str,
+/// The database's maintenance, which is due about once a second, and after each round while it has more to do.
+struct Maintenance {
     due: Instant,
     has_more: bool,
     /// The last error, so that it is logged once.
@@ -97,7 +97,7 @@ impl<'a> Task<'a> {
         store: StoreClient,
         sink: &'a dyn Sink,
     ) -> Self {
-        Self { name, signals, outbox, store, sink, bookmark: None, sink_state: SinkState::Idle }
+        Self { name, signals, outbox, store, sink, bookmarks: Bookmarks::default(), has_sink_failed: false }
     }
 
     /// Runs until it is dropped. It keeps `clone_check` up to date, for the next term.
@@ -110,8 +110,9 @@ impl<'a> Task<'a> {
         let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
         let mut waits = self.signals.requested.subscribe();
-        let mut maintenance = PeriodicJob::new("maintenance");
-        let mut backfill = PeriodicJob::new("backfill");
+        let mut maintenance = Maintenance { due: Instant::now(), has_more: false, failure: None };
+        // Every invalidation that committed before this has been applied, or belongs to a bulk update.
+        let mut invalidated_at = Instant::now();
         let mut pause = POLL_INTERVAL;
         let mut last = End::Idle;
         loop {
@@ -121,25 +122,23 @@ impl<'a> Task<'a> {
             *clone_check = reader.clone_check();
             self.publish(&last, &end, requested);
 
+            let is_behind = reader.is_serving() && end == End::Again;
+            if end == End::Idle {
+                invalidated_at = began;
+            } else if is_behind && invalidated_at.elapsed() >= INVALIDATION_INTERVAL {
+                invalidated_at = Instant::now();
+                self.invalidate_small().await;
+            }
             if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
                 maintenance.record(self.name, self.outbox.maintain(retention).await);
-            }
-            // A backfill adds to the outbox, so it continues only when the source has caught up.
-            if reader.is_serving() && end == End::Idle {
-                let checks_all = backfill.take_turn();
-                if checks_all || backfill.has_more {
-                    backfill.record(self.name, self.outbox.backfill(checks_all).await);
-                }
             }
 
             let interval = match &end {
                 End::Again => Duration::ZERO,
-                // A backfill whose last chunk gave no batch, as when its rows are locked, keeps the usual pace.
-                End::Idle if backfill.has_more && self.sink_state == SinkState::Applied => Duration::ZERO,
                 End::Idle => POLL_INTERVAL,
                 End::Stopped(_) => PAUSE_MAX,
                 // Waits do not shorten this backoff, or they would flood a database that is in trouble.
-                End::Failed(_) if self.sink_state == SinkState::Failed => {
+                End::Failed(_) if self.has_sink_failed => {
                     self.invalidate_during(sleep(pause), Duration::ZERO).await;
                     Duration::ZERO
                 }
@@ -160,7 +159,7 @@ impl<'a> Task<'a> {
     }
 
     async fn round(&mut self, reader: &mut Reader, requested: u64) -> Result<End, String> {
-        self.sink_state = SinkState::Idle;
+        self.has_sink_failed = false;
         let end = reader.round(self, requested).await?;
         if end == End::Idle {
             self.sink.check(self.name).await?;
@@ -179,22 +178,36 @@ impl<'a> Task<'a> {
         // A step is never cancelled: that would cost the connection, and its deletions could land after a later batch.
         let invalidate = async {
             while timeout(delay, &mut ended).await.is_err() {
-                delay = match self.invalidate().await {
-                    Ok(true) => Duration::ZERO,
-                    Ok(false) => INVALIDATION_INTERVAL,
-                    Err(reason) => {
-                        tracing::debug!(source = self.name, %reason, "cannot apply invalidations early");
-                        INVALIDATION_INTERVAL
-                    }
-                };
+                let has_more = self.invalidate(TxnSize::Small).await || self.invalidate(TxnSize::Bulk).await;
+                delay = if has_more { Duration::ZERO } else { INVALIDATION_INTERVAL };
             }
         };
         tokio::join!(blocked, invalidate).0
     }
 
-    /// Applies the next pending invalidations, without a guard. Returns whether there are more.
-    async fn invalidate(&mut self) -> Result<bool, String> {
-        let waiting = self.outbox.invalidations(self.bookmark.as_deref()).await.map_err(|it| it.to_string())?;
+    /// Applies the invalidations of small pending transactions. It leaves the rounds some time, however many there are.
+    async fn invalidate_small(&mut self) {
+        let deadline = Instant::now() + INVALIDATION_INTERVAL;
+        let mut has_more = true;
+        while has_more && Instant::now() < deadline {
+            has_more = self.invalidate(TxnSize::Small).await;
+        }
+    }
+
+    /// Applies the next pending invalidations, without a guard. Returns whether it can continue with more.
+    async fn invalidate(&mut self, size: TxnSize) -> bool {
+        self.try_invalidate(size).await.unwrap_or_else(|reason| {
+            tracing::debug!(source = self.name, %reason, "cannot apply invalidations early");
+            false
+        })
+    }
+
+    async fn try_invalidate(&mut self, size: TxnSize) -> Result<bool, String> {
+        let bookmark = match size {
+            TxnSize::Small => &mut self.bookmarks.small,
+            TxnSize::Bulk => &mut self.bookmarks.bulk,
+        };
+        let waiting = self.outbox.invalidations(size, bookmark.as_deref()).await.map_err(|it| it.to_string())?;
         let calls = self.sink.invalidations(self.name, &waiting.calls);
         for calls in calls.chunks(INVALIDATIONS_MAX) {
             match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
@@ -203,8 +216,16 @@ impl<'a> Task<'a> {
                 Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
             }
         }
-        self.bookmark = waiting.bookmark;
+        *bookmark = waiting.bookmark;
         Ok(waiting.has_more)
+    }
+
+    /// The sink may stay blocked for long, so keys that were set again since their early deletion must go once more.
+    fn on_sink_failure(&mut self) {
+        self.has_sink_failed = true;
+        if self.bookmarks.is_overtaken {
+            self.bookmarks = Bookmarks::default();
+        }
     }
 
     /// Logs a change of the source's state, and fails the waits of a stopped one.
@@ -252,11 +273,8 @@ impl ReaderIo for Task<'_> {
         let commit = self.sink.commit(self.name, guarded(op), calls);
         let outcome = self.invalidate_during(commit, INVALIDATION_INTERVAL).await;
         match outcome {
-            Outcome::Applied { .. } => {
-                self.sink_state = SinkState::Applied;
-                self.bookmark = None;
-            }
-            Outcome::Failed(_) => self.sink_state = SinkState::Failed,
+            Outcome::Applied { .. } => self.bookmarks.is_overtaken = true,
+            Outcome::Failed(_) => self.on_sink_failure(),
             Outcome::Overtaken | Outcome::Rejected(_) => {}
         }
         outcome
@@ -275,7 +293,7 @@ impl ReaderIo for Task<'_> {
         let flush = self.sink.flush();
         let result = self.invalidate_during(flush, INVALIDATION_INTERVAL).await;
         if result.is_err() {
-            self.sink_state = SinkState::Failed;
+            self.on_sink_failure();
         }
         result
     }
@@ -287,6 +305,11 @@ impl ReaderIo for Task<'_> {
         settlement: &Settlement,
     ) -> Result<bool, String> {
         self.outbox.settle(from, to, settlement).await.map_err(|error| error.to_string())
+    }
+
+    async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), String> {
+        tracing::warn!(source = self.name, "skipping calls that are missing from the database; see triune.rejected");
+        self.outbox.skip_missing(at).await.map_err(|error| error.to_string())
     }
 
     async fn probe(&mut self) -> Result<(), String> {
@@ -309,17 +332,13 @@ impl ReaderIo for Task<'_> {
     }
 }
 
-impl PeriodicJob {
-    fn new(name: &'static str) -> Self {
-        Self { name, due: Instant::now(), has_more: false, failure: None }
-    }
-
+impl Maintenance {
     /// Returns whether the interval is over, and then begins the next one.
     fn take_turn(&mut self) -> bool {
         let now = Instant::now();
         let is_due = self.due <= now;
         if is_due {
-            self.due = now + JOB_INTERVAL;
+            self.due = now + MAINTENANCE_INTERVAL;
         }
         is_due
     }
@@ -329,9 +348,9 @@ impl PeriodicJob {
         let failure = has_more.err();
         if let Some(error) = &failure {
             // A call that takes long to fail must still leave time for rounds.
-            self.due = Instant::now() + JOB_INTERVAL;
+            self.due = Instant::now() + MAINTENANCE_INTERVAL;
             if failure != self.failure {
-                tracing::warn!(source, %error, "{} failed; retrying", self.name);
+                tracing::warn!(source, %error, "maintenance failed; retrying");
             }
         }
         self.failure = failure;
@@ -381,8 +400,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a clone probe waits for its response. A running reader polls at least once in [`PAUSE_MAX`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the sink may take before invalidations are applied early, and how often they are then polled.
+/// How long the sink or a backlog may take before invalidations are applied early, and how often they are then polled.
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of early invalidations in one commit.
 const INVALIDATIONS_MAX: usize = 1_000;
-const JOB_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

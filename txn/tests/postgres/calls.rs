@@ -52,7 +52,7 @@ async fn calls_take_any_type_and_leave_lastval_alone() {
         > t 7 {"a": 1}, SET k 1.5 EX 60
         SELECT triune.put('k', '\xyz'), triune.put('k', U&'["\FFFD"]');
         = t|t
-        CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY (START 70) PRIMARY KEY); SELECT triune.track('t', 't');
+        CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY (START 70) PRIMARY KEY); SELECT triune.track('t', '{id}', 0);
         BEGIN; INSERT INTO t DEFAULT VALUES; SELECT triune.delete('k'); COMMIT; SELECT lastval();
         = 70"#,
     )
@@ -146,12 +146,13 @@ async fn a_large_transaction_becomes_parts_in_order() {
 
 #[tokio::test]
 async fn a_record_gets_the_trace_context_of_its_statement() {
-    let script = r#"CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
-        backfill
+    let script = r#"CREATE TABLE t (id int PRIMARY KEY);
+        CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM triune.publish('t', NEW.id, 'v'); RETURN NULL; END $$;
+        CREATE TRIGGER f AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION f();
         SELECT triune.publish('t', 'k', 'v'), triune.delete('k') /*db_driver='x',traceparent='CONTEXT'*/;
         > t k v HEADER traceparent CONTEXT, KV.DEL k
         INSERT INTO t VALUES (1) /*traceparent='CONTEXT',tracestate='a'*/;
-        > t 1 {"id":1} HEADER traceparent CONTEXT insert
+        > t 1 v HEADER traceparent CONTEXT
         BEGIN; SELECT triune.publish('t', 'a', 'v') /*traceparent='CONTEXT'*/; SELECT triune.publish('t', 'b', 'v'); COMMIT;
         > t a v HEADER traceparent CONTEXT, t b v
         SET application_name = 'CONTEXT'; SELECT triune.publish('t', 'k', 'v', '{"a": 1}');
@@ -163,7 +164,7 @@ async fn a_record_gets_the_trace_context_of_its_statement() {
         SELECT triune.publish('t', 'zero', 'v') /*traceparent='00-0af7651916cd43dd8448eb211c80319c-0000000000000000-01'*/;
         > t zero v
         INSERT INTO t SELECT 2 WHERE set_config('triune.trace_context', date_part('epoch', statement_timestamp()) || ' forged', true) > '';
-        > t 2 {"id":2} insert"#;
+        > t 2 v"#;
     check(&script.replace("CONTEXT", "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-03")).await;
 }
 
@@ -191,9 +192,9 @@ async fn a_transaction_sees_its_own_pending_calls_as_text() {
         SET ROLE app; BEGIN; SELECT triune.publish('t', NULL, '\xff'::bytea, '{"a": "NOVALUE"}', 1);
         SELECT n, command, topic, key IS NULL, value, headers FROM triune.pending;
         = 1|MQ.PRODUCE|t|t|\xff|{"a": "NOVALUE"}
-        CREATE TABLE t (a text, b text, c text, id int PRIMARY KEY); SELECT triune.track('t', 't');
-        BEGIN; INSERT INTO t VALUES ('x",\', NULL, '', 1); SELECT relation, operation, old_row, new_row FROM triune.pending;
-        = public.t|insert||{"a": "x\",\\", "b": null, "c": "", "id": "1"}"#,
+        CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 'order:{id}', 3);
+        BEGIN; INSERT INTO t VALUES (1); SELECT command, database, key FROM triune.pending;
+        = INVALIDATE|3|order:1"#,
     )
     .await;
 }

@@ -108,9 +108,7 @@ async fn a_silent_host_and_a_standby_are_passed_over() {
     assert!(error.contains("no reply within 1 s") && error.contains("does not allow writes"), "{error}");
     connect(&format!("postgres://postgres@{others},127.0.0.1:{}?connect_timeout=2", primary.port)).await.unwrap();
     // A pooler can move a connection that is open.
-    assert!(
-        standby.try_sql("SELECT triune.read(1, 1, 1, NULL, NULL)").unwrap_err().contains("this server is a standby")
-    );
+    assert!(standby.try_sql("SELECT triune.read(1, 1, 1, NULL)").unwrap_err().contains("this server is a standby"));
 }
 
 #[tokio::test]

@@ -124,12 +124,13 @@ async fn a_dump_of_the_schema_alone_gives_a_working_outbox_with_its_tracks() {
     let old = migrated(&[]);
     let new = Postgres::start();
     old.sql(
-        "CREATE TABLE t (gone int, id int PRIMARY KEY, pin text, n int); ALTER TABLE t DROP gone;
-        SELECT triune.track('t', 't', exclude => '{pin}'); INSERT INTO t VALUES (1, 'hidden', 0)",
+        "CREATE TABLE t (gone int, id int PRIMARY KEY); ALTER TABLE t DROP gone;
+        SELECT triune.track('t', 'k{id}', 0); INSERT INTO t VALUES (1)",
     );
     new.sql(&run(old.program("pg_dump").args(["--schema-only", &old.url()])).unwrap());
-    new.sql("INSERT INTO t VALUES (2, 'hidden', 0)");
-    assert_eq!(drained(&mut outbox(&new.url())).await, [r#"MQ.PRODUCE t 2 {"id":2,"n":0} HEADER op insert"#]);
+    new.sql("INSERT INTO t VALUES (2); TRUNCATE t");
+    assert_eq!(drained(&mut outbox(&new.url())).await, ["INVALIDATE k2 (always)"; 2]);
+    assert_eq!(new.sql("SELECT state FROM triune.tracked"), "ok");
 }
 
 #[tokio::test]

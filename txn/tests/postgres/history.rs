@@ -1,5 +1,7 @@
 //! Calls that are applied early or again: invalidations, retries, and the history for a restored cluster.
 
+use std::collections::BTreeSet;
+
 use triune_txn::source::FailedCall;
 
 use super::*;
@@ -12,34 +14,30 @@ async fn rewind(outbox: &mut PostgresOutbox, batch: u64) {
 }
 
 #[tokio::test]
-async fn a_retry_repeats_failed_calls_first_and_drops_superseded_changes() {
+async fn a_retry_repeats_the_rejected_and_the_failed_calls_first() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
     server.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, n int); SELECT triune.track('t', 't');
-        SELECT triune.delete('a'), triune.redis(0, 'INCR', 'k'), triune.delete('b');
-        INSERT INTO t VALUES (1, 0), (2, 0)",
+        "SELECT triune.delete('a'), triune.redis(0, 'INCR', 'k'), triune.delete('b');
+        SELECT triune.delete('c'), triune.delete('d')",
     );
     let page = read(&mut outbox).await;
     let calls = &page.transactions[0];
-    let changes = &page.transactions[1];
+    let rejected = &page.transactions[1];
     let settlement = Settlement {
         applied: vec![calls.id],
-        rejected: vec![(changes.id, "no topic".into())],
+        rejected: vec![(rejected.id, "no topic".into())],
         failed: vec![FailedCall { id: calls.id, number: calls.calls[1].number, reason: "WRONGTYPE".into() }],
         ..Settlement::default()
     };
     assert!(outbox.settle(&page.position, &position(1), &settlement).await.unwrap());
-    server.sql("UPDATE t SET n = 1 WHERE id = 1");
-    drain(&mut outbox).await;
-    let kept = server.sql("SELECT reason, is_superseded FROM triune.rejected ORDER BY n");
-    assert_eq!(kept, "WRONGTYPE|f\nno topic|t\nno topic|f");
+    assert_eq!(server.sql("SELECT reason FROM triune.rejected ORDER BY n"), "WRONGTYPE\nno topic\nno topic");
 
     server.sql(&call("waits"));
     read(&mut outbox).await;
     assert_eq!(outbox.retry().await.unwrap(), 2);
     let again = drain(&mut outbox).await;
-    assert_eq!(shown(&again), [r#"MQ.PRODUCE t 2 {"id":2,"n":0} HEADER op insert"#, "INCR k", "KV.DEL waits"]);
+    assert_eq!(shown(&again), ["KV.DEL c, KV.DEL d", "INCR k", "KV.DEL waits"]);
     assert!(again.is_sorted_by_key(|waiting| waiting.seq));
     assert_eq!(outbox.backlog().await.unwrap().rejected, 0);
 }
@@ -51,16 +49,20 @@ async fn a_bookmark_skips_the_invalidations_that_were_returned_but_not_a_late_co
     server.sql("CREATE TABLE t (id int); SELECT triune.track('t', invalidate => 'k{id}', database => 8)");
     let late = session(&server, "BEGIN; SELECT triune.invalidate(9, 'late')").await;
     server.sql("SELECT triune.redis(0, 'DEL', 'no'); INSERT INTO t SELECT generate_series(1, 1500)");
-    let first = outbox.invalidations(None).await.unwrap();
-    let second = outbox.invalidations(first.bookmark.as_deref()).await.unwrap();
-    assert_eq!((first.has_more, second.has_more, first.calls.len() + second.calls.len()), (true, false, 1500));
-    assert!(first.calls.iter().chain(&second.calls).zip(1..).all(|(call, n)| call.args[1] == format!("k{n}")));
+    server.sql("SELECT triune.invalidate(0, 'behind')");
+    let first = outbox.invalidations(TxnSize::Bulk, None).await.unwrap();
+    let second = outbox.invalidations(TxnSize::Bulk, first.bookmark.as_deref()).await.unwrap();
+    assert_eq!((first.has_more, second.has_more), (true, false));
+    let keys = BTreeSet::from_iter(first.calls.iter().chain(&second.calls).map(|call| &call.args[1]));
+    assert_eq!((keys.len(), first.calls.len() + second.calls.len()), (1500, 1500));
 
+    let small = outbox.invalidations(TxnSize::Small, None).await.unwrap();
+    assert_eq!(Vec::from_iter(small.calls.iter().map(words)), ["INVALIDATE behind (always)"]);
     late.execute("COMMIT").await.unwrap();
-    let third = outbox.invalidations(second.bookmark.as_deref()).await.unwrap();
-    assert_eq!(third.calls.iter().map(words).collect::<Vec<_>>(), ["[9] INVALIDATE late (always)"]);
-    assert_eq!(outbox.invalidations(third.bookmark.as_deref()).await.unwrap().calls, []);
-    assert_eq!(outbox.backlog().await.unwrap().transactions, 3);
+    let next = outbox.invalidations(TxnSize::Small, small.bookmark.as_deref()).await.unwrap();
+    assert_eq!(Vec::from_iter(next.calls.iter().map(words)), ["[9] INVALIDATE late (always)"]);
+    assert_eq!(outbox.invalidations(TxnSize::Small, next.bookmark.as_deref()).await.unwrap().calls, []);
+    assert_eq!(outbox.backlog().await.unwrap().transactions, 4);
 }
 
 #[tokio::test]
@@ -120,18 +122,44 @@ async fn the_history_expires_by_size_and_by_age_and_a_rewind_reports_what_is_gon
 }
 
 #[tokio::test]
-async fn an_older_change_in_the_same_batch_does_not_supersede_a_rejected_one() {
+async fn a_replayed_call_that_fails_is_kept() {
     let server = migrated(&[]);
-    server.sql(
-        "CREATE TABLE t (id int PRIMARY KEY, n int); SELECT triune.track('t', 't', backfill => false);
-        INSERT INTO t VALUES (1, 1); UPDATE t SET n = 2;",
-    );
     let mut outbox = outbox(&server.url());
+    drain(&mut outbox).await;
+    server.sql(&format!("{} SELECT triune.delete('b'), triune.delete('c'); {}", call("a"), call("d")));
+    drain(&mut outbox).await;
+    rewind(&mut outbox, 1).await;
     let page = read(&mut outbox).await;
-    let applied = vec![page.transactions[0].id];
-    let rejected = vec![(page.transactions[1].id, "no".to_owned())];
-    let settlement = Settlement { applied, rejected, ..Settlement::default() };
-    assert!(outbox.settle(&page.position, &position(1), &settlement).await.unwrap());
-    assert_eq!(outbox.retry().await.unwrap(), 1);
-    assert!(shown(&drain(&mut outbox).await).concat().contains(r#"{"id":1,"n":2}"#));
+    let [a, bc, d] = &page.transactions[..] else { panic!("{page:?}") };
+    let settlement = Settlement {
+        applied: vec![a.id, bc.id],
+        rejected: vec![(d.id, "no".into())],
+        failed: vec![FailedCall { id: bc.id, number: bc.calls[0].number, reason: "WRONGTYPE".into() }],
+        ..Settlement::default()
+    };
+    assert!(outbox.settle(&page.position, &position(9), &settlement).await.unwrap());
+    assert_eq!(server.sql("SELECT key, reason FROM triune.rejected_calls ORDER BY n"), "b|WRONGTYPE\nd|no");
+    assert_eq!(read(&mut outbox).await.transactions, []);
+}
+
+#[tokio::test]
+async fn a_gap_in_the_history_is_reported_until_it_is_skipped() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    drain(&mut outbox).await;
+    for key in ["a", "b", "c"] {
+        server.sql(&call(key));
+        drain(&mut outbox).await;
+    }
+    rewind(&mut outbox, 1).await;
+    server.sql("DELETE FROM triune.applied WHERE from_batch = 2");
+    let page = read(&mut outbox).await;
+    assert_eq!(shown(&page.transactions), ["KV.DEL a"]);
+    settle(&mut outbox, &page).await;
+
+    let page = read(&mut outbox).await;
+    assert!(page.missing.unwrap().contains("triune.applied"));
+    outbox.skip_missing(&page.position).await.unwrap();
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL c"]);
+    assert!(server.sql("SELECT reason FROM triune.rejected").starts_with("1 calls were missing"));
 }

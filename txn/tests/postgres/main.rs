@@ -8,6 +8,7 @@ mod calls;
 mod connecting;
 mod failures;
 mod history;
+mod maintenance;
 mod migrations;
 mod order;
 mod participant;
@@ -16,14 +17,13 @@ mod reading;
 mod script;
 mod server;
 mod tracking;
-mod values;
 mod versions;
 
 use std::time::Duration;
 
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
-use triune_txn::source::{Call, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement};
+use triune_txn::source::{Call, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement, TxnSize};
 
 /// Creates a role that can run the migration, and is no superuser.
 const OWNER: &str =
@@ -94,9 +94,9 @@ async fn call_the_rest(outbox: &mut PostgresOutbox) {
     outbox.backlog().await.unwrap();
     outbox.details().await.unwrap();
     outbox.retry().await.unwrap();
-    outbox.invalidations(None).await.unwrap();
+    outbox.invalidations(TxnSize::Small, None).await.unwrap();
     outbox.maintain(Retention { time: Duration::ZERO, bytes: 0 }).await.unwrap();
-    outbox.backfill(true).await.unwrap();
+    outbox.skip_missing(&position(0)).await.unwrap();
 }
 
 fn position(batch: u64) -> OutboxPosition {

@@ -31,7 +31,7 @@ async fn a_probe_shows_until_the_next_batch() {
 #[tokio::test]
 async fn a_schema_of_another_version_is_not_read() {
     let server = migrated(&[]);
-    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 5'";
+    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 6'";
     let older = "DROP FUNCTION triune.read;
         CREATE FUNCTION triune.read(bigint, bigint, text, OUT batch bigint) LANGUAGE sql AS 'SELECT 0::bigint'";
     for (change, advice) in [(newer, "upgrade Triune"), (older, "does not exist")] {
@@ -76,18 +76,11 @@ async fn settling_needs_the_current_mark_and_keeps_what_was_rejected() {
     assert_eq!(server.sql("SELECT count(*) FROM triune.calls"), "0");
 }
 
-#[tokio::test]
-async fn a_transaction_whose_calls_were_deleted_by_hand_does_not_hold_up_the_others() {
-    let server = migrated(&[]);
-    server.sql(&format!("{} DELETE FROM triune.calls; {}", call("a"), call("b")));
-    assert_eq!(drained(&mut outbox(&server.url())).await, ["", "KV.DEL b"]);
-}
-
 /// Reads one transaction with the hint of an earlier read, and returns how many pages that touches.
 fn pages_of_a_read(server: &Postgres, hint: &str) -> u32 {
-    let read = format!("SELECT FROM triune.read(1, 4001, 1000000, {hint}, :seq);");
+    let read = format!("SELECT FROM triune.read(1, 4000, 1000000, {hint});");
     let script = format!(
-        "SELECT max(summary[3]) AS hint, (array_agg(seq))[1] AS seq FROM triune.read(1, 1, 1, NULL, NULL) \\gset\n{read} EXPLAIN (ANALYZE, BUFFERS) {read}"
+        "SELECT max(hint) AS hint FROM triune.read(1, 1, 1, NULL) \\gset\n{read} EXPLAIN (ANALYZE, BUFFERS) {read}"
     );
     let plan = server.sql(&script);
     plan.split_once("shared hit=").unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
@@ -104,7 +97,7 @@ async fn an_old_transaction_does_not_make_reads_slower() {
     server.sql(
         "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM triune.delete('k'); COMMIT; END LOOP; END $$;
         DO $$ BEGIN FOR n IN 1..5000 LOOP
-            PERFORM triune.settle('ours', n, 'ours', n + 1, '{}', '{}', '{}', '{}', '{}', '{}', NULL, NULL); COMMIT;
+            PERFORM triune.settle('ours', n, 'ours', n + 1, '{}', '{}', '{}', '{}', '{}', '{}', '{}', NULL, NULL); COMMIT;
         END LOOP; END $$",
     );
     for _ in 0..19 {

@@ -4,8 +4,7 @@
 //! |---|---|
 //! | `=` | compares the last line of its output |
 //! | `!` | expects an error with this text |
-//! | `>` | expects the next transaction of the outbox, or `nothing`; a record is shown as `topic key value op` |
-//! | `backfill` | lets every backfill finish |
+//! | `>` | expects the next transaction of the outbox, or `nothing`; a record is shown as `topic key value` |
 
 use std::collections::VecDeque;
 use std::mem;
@@ -29,7 +28,7 @@ async fn check_on(server: &Postgres, role: &str, script: &str) {
     let mut waiting = VecDeque::<String>::new();
     for line in script.lines().map(str::trim) {
         let (sign, expected) = line.split_once(' ').unwrap_or((line, ""));
-        if !matches!(sign, "=" | "!" | ">" | "backfill") {
+        if !matches!(sign, "=" | "!" | ">") {
             assert!(waiting.is_empty(), "unexpected before {line}: {waiting:?}");
             pending.extend([line, "\n"]);
             continue;
@@ -41,18 +40,16 @@ async fn check_on(server: &Postgres, role: &str, script: &str) {
             continue;
         }
         let output = server.sql(&sql);
-        match sign {
-            "=" => assert_eq!(output.lines().last().unwrap_or_default(), expected, "{sql}"),
-            ">" => {
-                waiting.extend(drained(&mut outbox).await.iter().map(|calls| shortened(calls)));
-                assert_eq!(waiting.pop_front().as_deref().unwrap_or("nothing"), expected, "{sql}");
-            }
-            _ => while outbox.backfill(true).await.unwrap() {},
+        if sign == "=" {
+            assert_eq!(output.lines().last().unwrap_or_default(), expected, "{sql}");
+        } else {
+            waiting.extend(drained(&mut outbox).await.iter().map(|calls| shortened(calls)));
+            assert_eq!(waiting.pop_front().as_deref().unwrap_or("nothing"), expected, "{sql}");
         }
     }
     assert!(pending.trim().is_empty() && waiting.is_empty(), "unchecked at the end: {pending}{waiting:?}");
 }
 
 fn shortened(calls: &str) -> String {
-    calls.replace("MQ.PRODUCE ", "").replace(" NOVALUE ", "").replace("HEADER op ", "").replace(" (always)", "")
+    calls.replace("MQ.PRODUCE ", "").replace(" (always)", "")
 }

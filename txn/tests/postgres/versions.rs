@@ -19,8 +19,8 @@ fn a_rejected_migration_changes_nothing_and_says_what_to_do() {
     let migration = format!("SET ROLE owner; {MIGRATION}");
     server.sql(&format!("{OWNER} {migration} {}", call("waiting")));
     for (obstacle, advice) in [
-        (set_version(5).as_str(), "the database has version 5"),
-        (set_version(3).as_str(), "from an earlier build"),
+        (set_version(6).as_str(), "the database has version 6"),
+        (set_version(4).as_str(), "from an earlier build"),
         ("DROP FUNCTION triune.version", "from an earlier build"),
         ("REVOKE ALL ON FUNCTION pg_current_wal_insert_lsn FROM PUBLIC", "wal_level"),
     ] {
@@ -35,7 +35,14 @@ fn a_rejected_migration_changes_nothing_and_says_what_to_do() {
 #[tokio::test]
 async fn a_schema_of_an_earlier_build_is_not_read() {
     let server = migrated(&[]);
-    server.sql(&set_version(3));
+    server.sql(&set_version(4));
     let error = outbox(&server.url()).read(1, 1).await.unwrap_err().to_string();
     assert!(error.contains("from an earlier build"), "{error}");
+}
+
+#[test]
+fn a_schema_that_another_role_has_prepared_is_rejected() {
+    let server = Postgres::start();
+    server.sql(&format!("{OWNER} CREATE ROLE other; CREATE SCHEMA triune_tracks AUTHORIZATION other"));
+    assert!(server.try_sql(&format!("SET ROLE owner; {MIGRATION}")).unwrap_err().contains("belongs to another role"));
 }

@@ -333,7 +333,7 @@ pub(crate) struct SourceStatus {
     pub(crate) oldest_ms: Option<u64>,
     /// The number of transactions in the database's table of rejections.
     pub(crate) rejected: Option<u64>,
-    /// Why the changes of a tracked table are not recorded as they should be, if there is such a table.
+    /// Why the cache keys of a tracked table are not invalidated, if there is such a table.
     pub(crate) tracking_failure: Option<String>,
 }
 

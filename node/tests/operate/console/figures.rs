@@ -144,7 +144,7 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
     // The source's user may not write anything.
     add_user(&cluster, "shop", &[]);
     postgres.sql(
-        r#"CREATE TABLE "<b>" (id int PRIMARY KEY); SELECT triune.track('"<b>"', 'changes', '<b>{id}', 0);
+        r#"CREATE TABLE "<b>" (id int PRIMARY KEY); SELECT triune.track('"<b>"', '<b>{id}', 0);
         CREATE TABLE later (id int PRIMARY KEY, gone int); SELECT triune.track('later', invalidate => '{gone}', database => 0);
         ALTER TABLE later DROP gone;
         SELECT triune.publish('secret', 'key', 'one'); SELECT triune.publish('secret', 'key', 'two')"#,
@@ -164,7 +164,6 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
         postgres.sql("SELECT DISTINCT reason FROM triune.rejected WHERE txn <> 1").replace('"', "&quot;")
     );
     assert_eq!(column(&sources, "Table"), ["public.later".to_owned(), format!("public.&quot;{ESCAPED}&quot;")]);
-    assert_eq!(column(&sources, "Topic"), ["", "changes"]);
     assert_eq!(column(&sources, "Invalidates"), ["{gone}".to_owned(), format!("{ESCAPED}{{id}}")]);
     assert!(column(&sources, "State")[0].starts_with("failing: the column gone does not exist"), "{sources}");
     assert!(sources.contains("<code>triune source retry shop</code>") && !sources.contains('`'), "{sources}");
@@ -174,7 +173,7 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
     assert!(!limited.contains("<td") && !limited.contains(ESCAPED), "{limited}");
     assert!(!limited.contains("secret") && !limited.contains("topic?name"), "{limited}");
 
-    postgres.sql("REVOKE EXECUTE ON FUNCTION triune.list_tracks FROM reader");
+    postgres.sql("REVOKE EXECUTE ON FUNCTION triune.list_rejections FROM reader");
     let failed = until("the error is shown", || {
         Some(page_of(&cluster, "root", "/sources")).filter(|it| it.contains("triune.allow(ROLE, 'source')"))
     });

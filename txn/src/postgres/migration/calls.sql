@@ -1,44 +1,27 @@
 
 -- Recording a call --------------------------------------------------------------------------------------------------
--- Each right is one function that runs as the schema's owner. It takes only bytes, so it runs no code of its caller.
+-- Each permission is one function that runs as the schema's owner. It takes only built-in types, so it runs no code of its
+-- caller. The functions that it calls inherit its search_path.
+--
+-- PL/pgSQL looks up the types of a function's variables at its first call in a session, which any role can make with a
+-- domain pg_temp.text. So a function without a search_path of its own gives the schema of each type that is not a keyword.
 
 CREATE OR REPLACE FUNCTION triune.refuse(message text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     RAISE invalid_parameter_value USING MESSAGE = 'triune: ' || message;
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.is_topic(topic text) RETURNS boolean LANGUAGE sql IMMUTABLE
-RETURN (topic COLLATE "C" ~ '^[A-Za-z0-9._-]+$' AND octet_length(topic) <= 249 AND topic NOT IN ('.', '..')) IS TRUE;
-
-CREATE OR REPLACE FUNCTION triune.refuse_topic(topic text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.append(database bigint, args bytea[], invalidates boolean) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN triune.refuse(format(
-        '%L is not a topic name: use 1 to 249 ASCII letters, digits, ".", "_" or "-"', left(topic, 250)));
-END $$;
-
-CREATE OR REPLACE FUNCTION triune.refuse_call(database bigint, args bytea[]) RETURNS boolean LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN triune.refuse(CASE
-        WHEN (database BETWEEN 0 AND 15) IS NOT TRUE THEN
-            format('the database must be from 0 to 15, not %s', coalesce(database::text, 'NULL'))
-        WHEN array_position(args, NULL) IS NOT NULL THEN format('an argument of %s is NULL', encode(args[1], 'escape'))
-        ELSE format('the call has %s bytes, and the limit is 1000000', pg_column_size(args))
-    END);
-END $$;
-
-CREATE OR REPLACE FUNCTION triune.is_valid(database bigint, args bytea[]) RETURNS boolean LANGUAGE sql STABLE
-RETURN database BETWEEN 0 AND 15 AND num_nulls(VARIADIC args) = 0 AND pg_column_size(args) <= 1000000;
-
--- Each transaction prepares again every expression that it runs. So the usual path has few and small ones, and what is
--- rare is in a branch or a function of its own.
-CREATE OR REPLACE FUNCTION triune.append(database bigint, args bytea[], invalidates boolean)
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    IF triune.is_valid(database, args) THEN
-        INSERT INTO triune.calls (db, invalidates, args) VALUES (database, invalidates, args);
-        RETURN true;
+    IF (database BETWEEN 0 AND 15) IS NOT TRUE THEN
+        RETURN triune.refuse(format('the database must be from 0 to 15, not %s', coalesce(database::text, 'NULL')));
+    ELSIF num_nulls(VARIADIC args) > 0 THEN
+        RETURN triune.refuse(format('an argument of %s is NULL', encode(args[1], 'escape')));
+    ELSIF pg_column_size(args) > 1000000 THEN
+        RETURN triune.refuse(format('the call has %s bytes, and the limit is 1000000', pg_column_size(args)));
     END IF;
-    RETURN triune.refuse_call(database, args);
+    INSERT INTO triune.calls (db, invalidates, args) VALUES (database, invalidates, args);
+    RETURN true;
 END $$;
 
 -- Returns the W3C trace context of the client's statement, or NULL. Instrumented drivers put it into a comment, as
@@ -50,7 +33,7 @@ DECLARE
     context pg_catalog.text := current_setting('triune.trace_context', true);
 BEGIN
     IF split_part(context, ' ', 1) = statement THEN
-        -- Any role can set this. A long text would make the change of a tracked row too large to be published.
+        -- Any role can set this, also to a text that would make a record too large.
         context := split_part(context, ' ', 2);
         RETURN CASE WHEN octet_length(context) = 55 THEN context END;
     END IF;
@@ -114,27 +97,22 @@ BEGIN
     RETURN ARRAY['HEADER', 'traceparent', convert_to(context, 'UTF8')];
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.is_plain_record(topic text, key bytea, value bytea) RETURNS boolean LANGUAGE sql
-RETURN length(key || value) < 999000 AND triune.is_topic(topic) AND NOT triune.may_be_traced();
-
 CREATE OR REPLACE FUNCTION triune.append_record(topic text, key bytea, value bytea, headers text, partition bigint)
-RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    args bytea[] := ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), coalesce(key, ''), coalesce(value, '')];
 BEGIN
-    IF headers IS NULL AND partition IS NULL AND triune.is_plain_record(topic, key, value) THEN
-        INSERT INTO triune.calls (args) VALUES (ARRAY['MQ.PRODUCE', pg_catalog.textsend(topic), key, value]);
-        RETURN FOUND;
+    IF (topic COLLATE "C" ~ '^[A-Za-z0-9._-]+$' AND octet_length(topic) <= 249 AND topic NOT IN ('.', '..')) IS NOT TRUE THEN
+        RETURN triune.refuse(format(
+            '%L is not a topic name: use 1 to 249 ASCII letters, digits, ".", "_" or "-"', left(topic, 250)));
     END IF;
-    RETURN triune.append_with_options(topic, key, value, headers, partition);
-END $$;
-
-CREATE OR REPLACE FUNCTION triune.append_with_options(topic text, key bytea, value bytea, headers text, partition bigint)
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-BEGIN
-    IF NOT triune.is_topic(topic) THEN
-        RETURN triune.refuse_topic(topic);
+    IF num_nulls(key, value) > 0 OR num_nonnulls(headers, partition) > 0 THEN
+        args := args || triune.record_options(key, value, headers, partition);
     END IF;
-    RETURN triune.append(0, ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), coalesce(key, ''), coalesce(value, '')]
-        || triune.record_options(key, value, headers, partition) || triune.trace_option(headers, triune.trace_context()), false);
+    IF triune.may_be_traced() THEN
+        args := args || triune.trace_option(headers, triune.trace_context());
+    END IF;
+    RETURN triune.append(0, args, false);
 END $$;
 
 -- The commands that write, each with its number of arguments including the name. -n means at least n.
@@ -163,27 +141,8 @@ BEGIN
     RETURN arities;
 END $$;
 
--- Returns NULL for a command that needs a closer look.
-CREATE OR REPLACE FUNCTION triune.plain_arity(name bytea) RETURNS integer LANGUAGE sql IMMUTABLE
-RETURN (triune.arities() - '{mset, msetnx, xgroup|create, xgroup|createconsumer, xgroup|delconsumer, xgroup|destroy, xgroup|setid}'::text[]
-    -> lower(encode(name, 'escape') COLLATE "C"))::integer;
-
-CREATE OR REPLACE FUNCTION triune.has_arity(command bytea[], arity integer) RETURNS boolean LANGUAGE sql IMMUTABLE
-RETURN command[0] IS NULL AND CASE WHEN arity > 0 THEN cardinality(command) = arity ELSE command[-arity] IS NOT NULL END;
-
-CREATE OR REPLACE FUNCTION triune.append_command(database bigint, command bytea[]) RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
-DECLARE
-    arity constant pg_catalog.int4 := triune.plain_arity(command[1]);
-BEGIN
-    IF triune.has_arity(command, arity) AND triune.is_valid(database, command) THEN
-        INSERT INTO triune.calls (db, args) VALUES (database, command);
-        RETURN FOUND;
-    END IF;
-    RETURN triune.append_checked(database, command);
-END $$;
-
-CREATE OR REPLACE FUNCTION triune.append_checked(database bigint, command bytea[])
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION triune.append_command(database bigint, command bytea[])
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     name  text    := lower(encode(command[1], 'escape') COLLATE "C");
     arity integer := triune.arities() -> name;
@@ -216,12 +175,8 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.append_invalidation(database bigint, key bytea)
-RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF triune.is_valid(database, ARRAY[key]) THEN
-        INSERT INTO triune.calls (db, invalidates, args) VALUES (database, true, ARRAY['INVALIDATE', key]);
-        RETURN true;
-    END IF;
     RETURN triune.append(database, ARRAY['INVALIDATE', key], true);
 END $$;
 
@@ -316,6 +271,8 @@ $$;
 -- The form that is not a query: CALL triune.run(triune.publish(...), triune.redis(...)). Its arguments do the work.
 CREATE OR REPLACE PROCEDURE triune.run(VARIADIC calls boolean[]) LANGUAGE plpgsql AS 'BEGIN END';
 
+-- Each function needs a form for each combination of types, because drivers send parameters with and without one.
+-- This block creates those 60 or so forms. Each is one call of a function above, after bytes_of for every argument.
 DO $do$
 DECLARE
     definition constant text :=

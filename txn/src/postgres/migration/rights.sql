@@ -1,7 +1,7 @@
 
--- Rights ------------------------------------------------------------------------------------------------------------
+-- Permissions -------------------------------------------------------------------------------------------------------
 
--- Closes the functions that run as the schema's owner. The others run as their caller, and so give no right.
+-- Closes the functions that run as the schema's owner. The others run as their caller, and so give no access.
 CREATE OR REPLACE FUNCTION triune.revoke_from_public() RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -15,9 +15,9 @@ BEGIN
     END LOOP;
 END $$;
 
--- Gives a role rights: publish, invalidate, redis (every command that writes), scripts (Lua), keys (put and delete),
+-- Gives a role permissions: publish, invalidate, redis (every command that writes), scripts (Lua), keys (put and delete),
 -- pending (read all calls of its transaction), track (its own tables), or source (what Triune itself needs).
-CREATE OR REPLACE FUNCTION triune.allow(grantee regrole, VARIADIC rights text[])
+CREATE OR REPLACE FUNCTION triune.allow(grantee regrole, VARIADIC permissions text[])
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     kind    text;
@@ -25,12 +25,12 @@ DECLARE
     object  text;
 BEGIN
     IF NOT pg_has_role((SELECT nspowner FROM pg_namespace WHERE nspname = 'triune'), 'USAGE') THEN
-        RAISE insufficient_privilege USING MESSAGE = 'triune: only the owner of the schema triune can give rights';
+        RAISE insufficient_privilege USING MESSAGE = 'triune: only the owner of the schema triune can give permissions';
     END IF;
     -- After a restore without privileges, only the lack of USAGE keeps other roles out.
     PERFORM triune.revoke_from_public();
     EXECUTE format('GRANT USAGE ON SCHEMA triune TO %s', grantee);
-    FOREACH kind IN ARRAY rights LOOP
+    FOREACH kind IN ARRAY permissions LOOP
         objects := CASE kind
             WHEN 'publish' THEN ARRAY['EXECUTE ON FUNCTION triune.append_record']
             WHEN 'invalidate' THEN ARRAY['EXECUTE ON FUNCTION triune.append_invalidation']
@@ -39,18 +39,16 @@ BEGIN
             WHEN 'keys' THEN ARRAY['EXECUTE ON FUNCTION triune.append_key']
             WHEN 'pending' THEN ARRAY['SELECT ON triune.pending']
             WHEN 'track' THEN ARRAY[
-                'USAGE, CREATE ON SCHEMA triune_tracks', 'EXECUTE ON FUNCTION triune.capture, triune.append_changes',
-                'SELECT ON triune.tracked, triune.track_triggers', 'SELECT (relation, name, identity, names) ON triune.tracks',
-                'SELECT, INSERT, UPDATE, DELETE ON triune.own_tracks']
+                'USAGE ON SCHEMA triune_tracks', 'SELECT ON triune.tracked, triune.track_triggers',
+                'EXECUTE ON FUNCTION triune.create_track_function, triune.drop_unused_functions, triune.append_invalidation']
             WHEN 'source' THEN ARRAY[
-                'USAGE ON SCHEMA triune_tracks', 'SELECT ON triune.tracked',
-                'EXECUTE ON FUNCTION triune.read, triune.prepare, triune.order_changes, triune.settle, triune.knock, '
-                'triune.invalidations, triune.retry, triune.maintain, triune.backlog, triune.mark_problems, triune.due_tracks, '
-                'triune.list_tracks, triune.list_rejections']
+                'SELECT ON triune.tracked',
+                'EXECUTE ON FUNCTION triune.read, triune.prepare, triune.settle, triune.skip_missing, triune.knock, '
+                'triune.invalidations, triune.retry, triune.maintain, triune.backlog, triune.list_rejections']
         END;
         IF objects IS NULL THEN
             RETURN triune.refuse(format(
-                '%L is not a right: use publish, invalidate, redis, scripts, keys, pending, track or source', kind));
+                '%L is not a permission: use publish, invalidate, redis, scripts, keys, pending, track or source', kind));
         END IF;
         FOREACH object IN ARRAY objects LOOP
             EXECUTE format('GRANT %s TO %s', object, grantee);
@@ -59,10 +57,19 @@ BEGIN
     RETURN true;
 END $$;
 
--- Of new objects, this also takes back what default privileges have given to other roles.
+-- The privileges of new objects do not depend on ALTER DEFAULT PRIVILEGES. This takes back what that has given to other
+-- roles, and gives back what it has taken: every role that can see the schema may call the functions that run as their caller.
 DECLARE
     given record;
+    open  regprocedure;
 BEGIN
+    FOR open IN
+        SELECT oid FROM pg_catalog.pg_proc
+        WHERE (pronamespace = 'triune'::regnamespace AND NOT prosecdef OR oid = 'triune_tracks.report_truncate'::regproc)
+            AND NOT has_function_privilege('public', oid, 'EXECUTE') AND installed IS NULL
+    LOOP
+        EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO PUBLIC', open);
+    END LOOP;
     PERFORM triune.revoke_from_public();
     FOR given IN
         SELECT DISTINCT object, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role FROM (

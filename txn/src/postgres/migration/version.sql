@@ -1,16 +1,51 @@
 --liquibase formatted sql
---changeset triune:4 splitStatements:false stripComments:false runOnChange:true
+--changeset triune:5 splitStatements:false stripComments:false runOnChange:true
 -- +goose Up
 -- +goose StatementBegin
 
--- Triune as the outbox of a PostgreSQL database, version 14 or later. This is version 4 of the schema.
+-- Triune as the outbox of a PostgreSQL database, version 14 or later. This is version 5 of the schema.
 --
--- What a transaction names with triune.publish, triune.redis, triune.script, triune.put and triune.delete takes effect
--- in Triune exactly once, together, and only if the transaction commits. This script needs no extension and no superuser.
--- It can be run again. It is one statement, so a failure changes nothing. Then:
+-- A *call* is a command that a transaction records with triune.publish, triune.redis and the like. Triune applies it
+-- exactly once, and only if the transaction commits. This script needs no extension and no superuser. It is one
+-- statement, so a failure changes nothing, and it can be run again. It gives no role access. For that, run
 --
 --     SELECT triune.allow('the_role_of_your_application', 'publish', 'invalidate');
 --     SELECT triune.allow('the_role_in_the_url_of_triune', 'source');
+--
+-- What it creates, all in the schemas triune and triune_tracks, and owned by the role that runs it (the *owner*):
+--
+--   tables and views          hold                                                    who may read them
+--   calls, commits            the calls that wait, and the order of their commits     the owner
+--   state, applied            Triune's position, and the history for a restore        the owner
+--   rejected, rejected_calls  what Triune could not apply                             the owner
+--   pending                   the calls of the current transaction                    the permission pending
+--   tracked                   the tracked tables and their health                     the permissions track and source
+--
+--   SECURITY DEFINER functions                    reached through                     who may call them
+--   append_record                                 publish, publish_bytes              the permission publish
+--   append_invalidation                           invalidate, TRUNCATE of a track     invalidate, redis and track
+--   append_command                                redis, redis_bytes                  redis
+--   append_script                                 script, script_bytes                scripts
+--   append_key                                    put, put_bytes, delete              keys
+--   create_track_function, drop_unused_functions  track, untrack                      track
+--   read, prepare, settle, skip_missing, knock,   Triune's connection                 source
+--     invalidations, retry, maintain, backlog,
+--     list_rejections
+--   draw_seq                                      the trigger of triune.calls         nobody
+--   those in triune_tracks                        the triggers of tracked tables      nobody; track may attach them
+--
+-- Each of those sets its search_path. All other functions run as their caller, and so give no access.
+--
+-- What else it affects:
+--
+--   * A transaction with calls commits with synchronous_commit = on, if that was off or local (see draw_seq).
+--   * Calls keep the settings triune.has_calls and triune.trace_context until the end of their transaction.
+--   * triune.track creates a trigger function, and triggers on the tracked table. Nothing else touches your tables.
+--   * Triune polls about 50 times a second. Its only DDL is in return_space, and it takes no lock that blocks the
+--     application anywhere else. It suspends statement_timeout for triune.prepare, once after each start of the server.
+--   * VACUUM FULL, CLUSTER, REINDEX and online rewrites such as pg_repack are safe on all these tables (see lock_tables).
+--
+-- To remove it all, with the triggers of tracked tables, run DROP SCHEMA triune, triune_tracks CASCADE.
 --
 -- The text has no question mark, and no colon before a word, because tools take those for parameters.
 
@@ -40,14 +75,19 @@ ELSIF to_regclass('triune.calls') IS NOT NULL THEN
     -- The first schema has no such function.
     installed := 1;
 END IF;
-IF installed > 4 THEN
-    RAISE 'triune: this script has version 4 of the schema, but the database has version %', installed;
-ELSIF installed < 4 THEN
+IF installed > 5 THEN
+    RAISE 'triune: this script has version 5 of the schema, but the database has version %', installed;
+ELSIF installed < 5 THEN
     RAISE object_not_in_prerequisite_state USING MESSAGE = format(
         'triune: the database has version %s of the schema, from an earlier build, and was not changed; let that build '
         'apply what waits, run DROP SCHEMA IF EXISTS triune, triune_tracks CASCADE, and run this again', installed);
+ELSIF EXISTS (
+    -- The owner of a schema could replace what is in it.
+    SELECT FROM pg_namespace WHERE nspname IN ('triune', 'triune_tracks') AND NOT pg_has_role(nspowner, 'USAGE')
+) THEN
+    RAISE insufficient_privilege USING MESSAGE = 'triune: the schema triune or triune_tracks belongs to another role';
 END IF;
 
 CREATE SCHEMA IF NOT EXISTS triune;
 CREATE SCHEMA IF NOT EXISTS triune_tracks;
-CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 4';
+CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 5';

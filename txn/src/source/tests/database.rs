@@ -10,6 +10,8 @@ pub(super) struct Database {
     pub(super) is_probed: bool,
     /// The outbox, by `seq`.
     pub(super) waiting: BTreeSet<(u64, TxnId)>,
+    /// The waiting transactions whose calls are missing.
+    pub(super) missing: BTreeSet<TxnId>,
     /// The outbox's calls from the history. They come first, and share the `seq` 0.
     pub(super) replays: Vec<TxnId>,
     /// The applied transactions with their batches, if the database keeps them.
@@ -53,10 +55,25 @@ impl Database {
     /// Reads the transactions above `seq_min`, which a correct reader leaves at 0.
     pub(super) fn read(&self, seq_min: u64, max: usize, load: impl Fn(TxnId, u64) -> PendingTxn) -> Page {
         let waiting = self.waiting.iter().copied().filter(|(seq, _)| *seq > seq_min);
-        let mut rows = self.replays.iter().map(|id| (0, *id)).chain(waiting);
-        let transactions = rows.by_ref().take(max).map(|(seq, id)| load(id, seq)).collect();
-        let more_until = rows.next_back().map(|(seq, _)| seq);
-        Page { position: self.position.clone(), transactions, more_until, is_probed: self.is_probed }
+        let rows = Vec::from_iter(self.replays.iter().map(|id| (0, *id)).chain(waiting));
+        let readable = rows.iter().take(max).take_while(|(_, id)| !self.missing.contains(id));
+        let transactions = Vec::from_iter(readable.map(|(seq, id)| load(*id, *seq)));
+        let more_until = rows[transactions.len()..].last().map(|(seq, _)| *seq);
+        let missing = self.first_missing().map(|(_, id)| format!("{id} is missing"));
+        Page { position: self.position.clone(), transactions, more_until, is_probed: self.is_probed, missing }
+    }
+
+    /// Returns the transaction that it has given up.
+    pub(super) fn skip_missing(&mut self, at: &OutboxPosition) -> Option<TxnId> {
+        let (seq, id) = self.first_missing().filter(|_| self.position == *at)?;
+        self.waiting.remove(&(seq, id));
+        self.missing.remove(&id);
+        self.rejected.insert(id);
+        Some(id)
+    }
+
+    fn first_missing(&self) -> Option<(u64, TxnId)> {
+        self.waiting.first().copied().filter(|(_, id)| self.missing.contains(id))
     }
 
     pub(super) fn settle(&mut self, from: &OutboxPosition, to: OutboxPosition, settlement: &Settlement) -> bool {

@@ -35,6 +35,7 @@ pub(super) enum Request {
     Inspect(Vec<Call>),
     Flush,
     Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
+    SkipMissing(OutboxPosition),
     Probe,
     ProbeTimeout,
 }
@@ -155,6 +156,11 @@ impl ReaderIo for SimIo {
         let request = Request::Settle { from: from.clone(), to: to.clone(), settlement: settlement.clone() };
         let Response::Settled(is_settled) = self.call(request).await else { unreachable!() };
         Ok(is_settled)
+    }
+
+    async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), String> {
+        self.call(Request::SkipMissing(at.clone())).await;
+        Ok(())
     }
 
     async fn probe(&mut self) -> Result<(), String> {

@@ -60,6 +60,11 @@ fn nothing_is_lost_repeated_torn_or_out_of_order() {
 }
 
 #[test]
+fn missing_calls_stop_the_source_until_they_return_or_are_skipped() {
+    check_seeds(Simulation::run_with_missing_calls, &["skipped", "waits"]);
+}
+
+#[test]
 fn a_cloned_cluster_stops_and_the_original_continues() {
     check_seeds(Simulation::run_with_copy, &["a copy probed"]);
 }
@@ -84,8 +89,10 @@ fn the_checker_finds_injected_bugs() {
         (Mutant::NoFlush, &["a wait ended before"]),
         (Mutant::NoProbe, &["the copy takes part"]),
         (Mutant::NoRewind, &["lost", "out of order", "a wait ended before"]),
+        (Mutant::EmptyIfMissing, &["torn"]),
     ] {
         let run = match mutant {
+            Mutant::EmptyIfMissing => Simulation::run_with_missing_calls,
             Mutant::NoProbe => Simulation::run_with_copy,
             Mutant::NoRewind => Simulation::run_with_restore,
             _ => Simulation::run,

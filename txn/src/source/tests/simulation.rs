@@ -38,6 +38,8 @@ pub(super) enum Mutant {
     NoProbe,
     /// A restored cluster does not request the history.
     NoRewind,
+    /// A transaction whose calls are missing is read as an empty one.
+    EmptyIfMissing,
 }
 
 /// How a new cluster replaces the old one.
@@ -143,6 +145,33 @@ impl Simulation {
         let loses_data = self.rng.coin();
         self.take_steps(steps, loses_data);
         self.conclude();
+    }
+
+    /// The calls of waiting transactions disappear. Some return, and an operator gives up others.
+    pub(super) fn run_with_missing_calls(&mut self, steps: usize) {
+        self.may_stop = true;
+        for _ in 0..steps / 40 {
+            self.take_steps(40, false);
+            match self.rng.below(4) {
+                0 => self.database.missing.clear(),
+                1 if self.cursor().is_some_and(|cursor| cursor.is_stopped()) => {
+                    assert!(self.apply(Op::skip(NAME.into())));
+                }
+                _ => self.commit_without_calls(),
+            }
+            self.history.push(self.database.clone());
+        }
+        self.database.missing.clear();
+        self.conclude();
+    }
+
+    fn commit_without_calls(&mut self) {
+        let id = self.open(false);
+        while !self.open.is_empty() || !self.database.committing.is_empty() {
+            self.begin_commit();
+            self.finish_commit();
+        }
+        self.database.missing.insert(id);
     }
 
     /// Runs a copy of the cluster concurrently with it. The copy must stop without touching a row, and the original
@@ -484,8 +513,16 @@ impl Simulation {
         match request {
             Request::Read { transactions_max } => {
                 let seq_min = if self.mutant == Some(Mutant::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
-                let load = |id, seq| PendingTxn { id, seq, calls: self.transactions[&original(id)].calls.clone() };
-                Response::Page(self.database.read(seq_min, transactions_max, load))
+                let mut database = self.database.clone();
+                let hidden = match self.mutant {
+                    Some(Mutant::EmptyIfMissing) => std::mem::take(&mut database.missing),
+                    _ => BTreeSet::new(),
+                };
+                let load = |id, seq| {
+                    let calls = self.transactions[&original(id)].calls.iter().filter(|_| !hidden.contains(&id));
+                    PendingTxn { id, seq, calls: calls.cloned().collect() }
+                };
+                Response::Page(database.read(seq_min, transactions_max, load))
             }
             Request::View { mut position, mut ids } => {
                 if self.mutant == Some(Mutant::NoKeptIds) {
@@ -512,6 +549,10 @@ impl Simulation {
                 settlement.rewind.take_if(|_| self.mutant == Some(Mutant::NoRewind));
                 Response::Settled(self.settle(&from, to, &settlement))
             }
+            Request::SkipMissing(at) => {
+                self.skip_missing(&at);
+                Response::Done
+            }
             Request::Probe => {
                 self.writes += 1;
                 self.counters.hit("probed");
@@ -528,6 +569,19 @@ impl Simulation {
         let is_settled = self.database.settle(from, to, settlement);
         self.history.extend(is_settled.then(|| self.database.clone()));
         is_settled
+    }
+
+    /// A skipped transaction counts as a rejected one.
+    fn skip_missing(&mut self, at: &OutboxPosition) {
+        assert!(self.entries.iter().any(|op| op.change == Some(Change::Resume(true))), "skipped without an operator");
+        self.writes += 1;
+        if let Some(id) = self.database.skip_missing(at) {
+            self.counters.hit("skipped");
+            let facts = self.transactions.get_mut(&id).unwrap();
+            facts.is_done = true;
+            facts.is_bad = true;
+        }
+        self.history.push(self.database.clone());
     }
 
     fn log(&mut self, mut op: Op, calls: &[Call], has_faults: bool) -> Outcome {

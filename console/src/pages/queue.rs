@@ -54,7 +54,7 @@ pub(super) fn total_lag<'a>(partitions: impl IntoIterator<Item = &'a PartitionLa
 }
 
 pub(super) fn truncation(report: &LagReport) -> Markup {
-    html! { @if report.is_truncated { div.problem { "The list is incomplete: there are too many partitions or offsets, or a partition has no reachable replica." } } }
+    html! { @if report.is_truncated { div.problem { "The list is incomplete: a partition has no reachable replica." } } }
 }
 
 /// Renders records, each with its partition. It takes some milliseconds, so keep it off the member's runtime.

@@ -17,7 +17,7 @@ use triune_member::MemberClient;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
 
-use crate::consumer_group::{self, ConsumerGroupReply, LagReport};
+use crate::consumer_group::{self, ConsumerGroupReply, LagReport, Paged, next_page};
 use crate::store::TopicRanges;
 use crate::store::requests::{self, QueueCall, QueueRead};
 use crate::tasks::reads::finish;
@@ -36,7 +36,7 @@ pub(super) struct Monitor {
 struct Request {
     #[prost(uint32, tag = "1")]
     group: u32,
-    /// The topic to read. `None` requests the ranges of all topics.
+    /// The topic to read. `None` requests the ranges of one page of topics.
     #[prost(string, optional, tag = "2")]
     topic: Option<String>,
     /// Requests the records of this partition from `offset` on, instead of the ranges.
@@ -53,6 +53,9 @@ struct Request {
     /// Requests the sizes of these topics, instead of anything else.
     #[prost(string, repeated, tag = "7")]
     sized_topics: Vec<String>,
+    /// Where the page of topics begins.
+    #[prost(string, tag = "8")]
+    first_topic: String,
 }
 
 /// Where a read of records begins.
@@ -134,10 +137,15 @@ impl Monitor {
     /// Returns the input of [`LagReport::complete`]. It lacks the topics of a data group whose replicas are all down.
     pub(super) async fn lag(&self) -> Option<LagReport> {
         let layout = self.query_first_group(requests::layout()).await?;
-        let mut report = self.query_first_group(requests::lag()).await?;
-        // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
-        let groups = Vec::from_iter(layout.others());
-        let replies = join_all(groups.iter().map(|group| self.ranges(*group, None))).await;
+        // The ends of the partitions are read last, so that a commit in between cannot hide lag.
+        let consumer_groups = all_pages(|first| self.query_first_group(requests::committed_offsets(first))).await?;
+        let counts = all_pages(|first| self.query_first_group(requests::partition_counts(first))).await?;
+        let topics = counts.into_iter().map(|(name, count)| (name, vec![0..0; count as usize])).collect();
+        let mut report = LagReport { topics, groups: consumer_groups, ..LagReport::default() };
+
+        let groups = Vec::from_iter(std::iter::once(0).chain(layout.others()));
+        let replies =
+            join_all(groups.iter().map(|&group| all_pages(move |first| self.ranges_from(group, first)))).await;
         let silent: BTreeSet<_> =
             groups.into_iter().zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
 
@@ -161,9 +169,14 @@ impl Monitor {
         Some(report)
     }
 
-    /// Returns the offsets in `group` of one topic, or of all.
-    pub(super) async fn ranges(&self, group: u32, topic: Option<String>) -> Option<Vec<TopicRanges>> {
-        Some(self.read(Request { group, topic, ..Request::default() }).await?.ranges)
+    /// Returns the offsets of a topic in `group`.
+    pub(super) async fn ranges(&self, group: u32, topic: String) -> Option<Vec<TopicRanges>> {
+        Some(self.read(Request { group, topic: Some(topic), ..Request::default() }).await?.ranges)
+    }
+
+    /// Like [`Self::ranges`], for one page of topics.
+    async fn ranges_from(&self, group: u32, first_topic: String) -> Option<Vec<TopicRanges>> {
+        Some(self.read(Request { group, first_topic, ..Request::default() }).await?.ranges)
     }
 
     /// Returns the size of each of these topics in `group`.
@@ -224,6 +237,18 @@ impl Monitor {
     }
 }
 
+/// Reads a whole list. `read` returns the page that begins at a name.
+async fn all_pages<T: Paged, F: Future<Output = Option<Vec<T>>>>(read: impl Fn(String) -> F) -> Option<Vec<T>> {
+    let mut all = Vec::new();
+    let mut next = Some(String::new());
+    while let Some(first) = next {
+        let page = read(first).await?;
+        next = next_page(&page);
+        all.extend(page);
+    }
+    Some(all)
+}
+
 /// Serves another member's monitor.
 async fn serve(member_client: Arc<MemberClient>, body: Bytes) -> Bytes {
     let response = async { respond(&member_client, Request::decode(body).ok()?).await };
@@ -233,14 +258,15 @@ async fn serve(member_client: Arc<MemberClient>, body: Bytes) -> Bytes {
 
 /// Serves a request from this member's replica.
 async fn respond(member_client: &MemberClient, request: Request) -> Option<Response> {
-    let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics } = request;
+    let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics, first_topic } = request;
     let served = Response { is_served: true, ..Response::default() };
     if !sized_topics.is_empty() {
         let sizes = ask(member_client, group, requests::partition_sizes(sized_topics)).await?;
         return Some(Response { sizes: sizes.into_iter().map(Sizes).collect(), ..served });
     }
     let Some(partition) = partition else {
-        let ranges = ask(member_client, group, requests::offset_ranges(topic)).await?;
+        let query = topic.map_or_else(|| requests::offset_ranges_from(first_topic), requests::offset_ranges);
+        let ranges = ask(member_client, group, query).await?;
         return Some(Response { ranges, ..served });
     };
 

@@ -1,7 +1,8 @@
 //! The metrics of the queue.
 //!
 //! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
-//! over all members count each series once.
+//! over all members count each series once. Every topic and consumer group has its totals. Only the series of single
+//! partitions are limited.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -77,14 +78,18 @@ fn export_repair(page: &mut Page, stats: RepairStats) {
 fn export_lag(page: &mut Page, report: &LagReport) {
     page.gauge(
         "triune_mq_lag_truncated",
-        "Whether some topics or consumer groups are omitted",
+        "Whether topics are omitted because a data group did not respond",
         u64::from(report.is_truncated),
     );
+    let mut detail = Detail::default();
     let mut partitions = Vec::new();
     let mut oldest = Vec::new();
     let mut newest = Vec::new();
     for (topic, offsets) in &report.topics {
         partitions.push(series(&[("topic", topic)], offsets.len() as i64));
+        if !detail.admits(offsets.len()) {
+            continue;
+        }
         for (index, offsets) in offsets.iter().enumerate() {
             let labels = [("partition", &index.to_string()), ("topic", topic)];
             oldest.push(series(&labels, offsets.start));
@@ -95,20 +100,26 @@ fn export_lag(page: &mut Page, report: &LagReport) {
     page.family("kafka_topic_partitions", "Partitions of a topic", partitions);
     page.family("kafka_topic_partition_oldest_offset", "The first offset of a partition", oldest);
     page.family("kafka_topic_partition_current_offset", "The next offset of a partition", newest);
-    export_consumer_groups(page, report);
+    let omitted = detail.omitted + export_consumer_groups(page, report);
+    page.gauge("triune_mq_lag_omitted_partitions", "Partitions and committed offsets that are only in totals", omitted);
 }
 
-fn export_consumer_groups(page: &mut Page, report: &LagReport) {
+/// Returns the number of committed offsets that are only in the sums.
+fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
+    let mut detail = Detail::default();
     let mut members = Vec::new();
     let mut offsets = Vec::new();
     let mut offset_sums = Vec::new();
     let mut lags = Vec::new();
     let mut lag_sums = Vec::new();
-    for consumer_group in &report.groups {
+    // Abandoned consumer groups lose their detail first.
+    let (active, idle): (Vec<_>, Vec<_>) = report.groups.iter().partition(|group| group.members > 0);
+    for consumer_group in active.into_iter().chain(idle) {
         let id = ("consumergroup", &consumer_group.id);
         members.push(series(&[id], consumer_group.members as i64));
         for (topic, partitions) in &consumer_group.topics {
-            for PartitionLag { partition, committed, lag } in partitions {
+            let detailed = if detail.admits(partitions.len()) { partitions.as_slice() } else { &[] };
+            for PartitionLag { partition, committed, lag } in detailed {
                 let labels = [id, ("partition", &partition.to_string()), ("topic", topic)];
                 offsets.push(series(&labels, *committed));
                 lags.push(series(&labels, *lag));
@@ -124,10 +135,34 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) {
     page.family("kafka_consumergroup_current_offset_sum", "Sum of the committed offsets in a topic", offset_sums);
     page.family("kafka_consumergroup_lag", "Consumer group lag in a partition", lags);
     page.family("kafka_consumergroup_lag_sum", "Consumer group lag, summed over a topic's partitions", lag_sums);
+    detail.omitted
+}
+
+/// Limits the series of single partitions. A topic has them for all of its partitions or for none.
+#[derive(Default)]
+struct Detail {
+    exported: usize,
+    omitted: u64,
+}
+
+impl Detail {
+    /// Counts the partitions as exported if they fit, and otherwise as omitted.
+    const fn admits(&mut self, partitions: usize) -> bool {
+        let fits = self.exported + partitions <= DETAILED_PARTITIONS_MAX;
+        if fits {
+            self.exported += partitions;
+        } else {
+            self.omitted += partitions as u64;
+        }
+        fits
+    }
 }
 
 fn series(labels: &[(&'static str, &String)], value: i64) -> (Vec<(&'static str, String)>, ConstGauge) {
     (labels.iter().map(|&(name, text)| (name, text.clone())).collect(), ConstGauge::new(value))
 }
+
+/// The most partitions, and the most committed offsets, that have series of their own.
+const DETAILED_PARTITIONS_MAX: usize = 20_000;
 
 pub(super) const SERVICE: ServiceId = ServiceId { number: 0x110, channel: Channel::Service };

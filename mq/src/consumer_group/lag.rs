@@ -1,22 +1,23 @@
 //! Consumer lag, for the metrics and the console.
 //!
-//! A consumer group is in group 0, but the partitions that it reads may be in data groups. So group 0 builds a
-//! [`LagReport`] of what it has. The caller adds the offsets of the other partitions, and calls [`LagReport::complete`].
+//! A report covers every topic and consumer group. It is read in pages, so that no turn of the member takes long. A
+//! consumer group is in group 0, but the partitions that it reads may be in data groups. So the monitor gathers the
+//! committed offsets and the ends of all partitions in a [`LagReport`], and [`LagReport::complete`] subtracts them.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use super::Coordinator;
 use crate::gaps::Gaps;
 
-/// The offsets of topics and consumer groups at one moment, by name. It lists each of them whole or not at all.
+/// The offsets of all topics and consumer groups, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LagReport {
     /// Each topic with the range of offsets in each of its partitions.
     pub topics: Vec<(String, Vec<Range<i64>>)>,
     /// The consumer groups, including those without members.
     pub groups: Vec<ConsumerGroupLag>,
-    /// Whether topics or consumer groups were omitted to bound the cost, or because their log did not respond.
+    /// Whether topics were omitted, because a data group with some of their partitions did not respond.
     pub is_truncated: bool,
     pub(crate) gaps: GapsByPartition,
 }
@@ -43,44 +44,26 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The next offset that the consumer group reads.
     pub committed: i64,
-    /// The distance to the high watermark, at least 0, without the gaps of restores. Before the reports are merged, it
-    /// includes them, and is -1 for a partition of another log.
+    /// The distance to the high watermark, at least 0, without the gaps of restores. It is 0 until the report is complete.
     pub lag: i64,
 }
 
 impl LagReport {
-    /// Adds the gaps of all partitions that the report mentions.
-    pub(crate) fn add_gaps<'a>(&mut self, gaps_of: impl Fn(&str, i32) -> &'a Gaps) {
-        for (topic, offsets) in &self.topics {
-            for index in 0..offsets.len() as i32 {
-                self.gaps.insert(topic, index, gaps_of(topic, index));
-            }
-        }
-        // Consumer groups can have offsets in the topics that were omitted.
-        if self.is_truncated {
-            for (topic, partitions) in self.groups.iter().flat_map(|group| &group.topics) {
-                for at in partitions {
-                    self.gaps.insert(topic, at.partition, gaps_of(topic, at.partition));
-                }
-            }
-        }
-    }
-
     /// Computes the lag from the offsets and the gaps, and omits the partitions whose end is unknown.
     pub(crate) fn complete(mut self) -> Self {
         let mut topics = BTreeMap::from_iter(std::mem::take(&mut self.topics));
-        for (topic, partitions) in self.groups.iter_mut().flat_map(|group| &mut group.topics) {
-            for at in partitions.iter_mut() {
-                if let Some(offsets) = topics.get(topic).and_then(|offsets| offsets.get(at.partition as usize)) {
-                    at.lag = (offsets.end - at.committed).max(0);
+        for group in &mut self.groups {
+            // A sum of 0 for an unknown topic would claim that the consumer group has caught up.
+            group.topics.retain(|(topic, _)| topics.contains_key(topic));
+            for (topic, partitions) in &mut group.topics {
+                let offsets = &topics[topic];
+                partitions.retain(|at| (at.partition as usize) < offsets.len());
+                for at in partitions {
+                    let gaps = self.gaps.get(topic, at.partition);
+                    let end = offsets[at.partition as usize].end.max(at.committed);
+                    at.lag = gaps.count_outside(at.committed..end);
+                    at.committed = gaps.skip(at.committed);
                 }
-            }
-            // A lag that is still -1 belongs to a partition that the report lacks.
-            partitions.retain(|at| at.lag >= 0);
-            for at in partitions {
-                let gaps = self.gaps.get(topic, at.partition);
-                at.lag = gaps.count_outside(at.committed..at.committed + at.lag);
-                at.committed = gaps.skip(at.committed);
             }
         }
         for (topic, partitions) in &mut topics {
@@ -105,65 +88,96 @@ impl GapsByPartition {
 }
 
 impl Coordinator {
-    /// Reports on at most `rows_max` partitions, and on as many consumer groups and offsets.
-    ///
-    /// `topics` are all names with their numbers of partitions. `offsets_of` returns the range of a local partition.
-    pub(crate) fn lag(
-        &self,
-        topics: impl Iterator<Item = (String, i32)>,
-        offsets_of: impl Fn(&str, i32) -> Option<Range<i64>>,
-        rows_max: usize,
-    ) -> LagReport {
-        let mut report = LagReport::default();
-        let mut rows = 0;
-        for (topic, partitions) in topics {
-            rows += partitions as usize;
-            if rows > rows_max {
-                break;
-            }
-            let offsets = (0..partitions).map(|index| offsets_of(&topic, index).unwrap_or(0..0)).collect();
-            report.topics.push((topic, offsets));
-        }
-        report.is_truncated = rows > rows_max;
-
-        let mut rows = 0;
-        for (id, group) in &self.groups {
-            rows += 1 + group.offsets.topics().map(|(_, partitions)| partitions.len()).sum::<usize>();
-            if rows > rows_max {
-                report.is_truncated = true;
-                break;
-            }
+    /// Lists the committed offsets of one page of consumer groups, from `first_id` on.
+    pub(crate) fn committed_offsets(&self, first_id: &str) -> Vec<ConsumerGroupLag> {
+        let groups = self.groups.range::<str, _>((Bound::Included(first_id), Bound::Unbounded));
+        let groups = groups.map(|(id, group)| {
             let topics = group.offsets.topics().map(|(topic, partitions)| {
                 // A client can commit -1, which means no offset.
-                let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).map(|(&partition, at)| {
-                    let lag = offsets_of(topic, partition).map_or(-1, |offsets| (offsets.end - at.offset).max(0));
-                    PartitionLag { partition, committed: at.offset, lag }
-                });
+                let committed = partitions.iter().filter(|(_, at)| at.offset >= 0);
+                let lags = committed.map(|(&partition, at)| PartitionLag { partition, committed: at.offset, lag: 0 });
                 (topic.clone(), lags.collect())
             });
             let members = group.members.len() + group.consumers.len();
-            report.groups.push(ConsumerGroupLag { id: id.clone(), members, topics: topics.collect() });
-        }
-        report
+            ConsumerGroupLag { id: id.clone(), members, topics: topics.collect() }
+        });
+        page(groups)
     }
 }
+
+/// An item of a list that is read in pages, in the order of the names.
+pub(crate) trait Paged {
+    fn name(&self) -> &str;
+
+    /// The number of partitions or offsets in the item.
+    fn rows(&self) -> usize;
+}
+
+impl Paged for ConsumerGroupLag {
+    fn name(&self) -> &str {
+        &self.id
+    }
+
+    fn rows(&self) -> usize {
+        self.topics.iter().map(|(_, partitions)| partitions.len()).sum()
+    }
+}
+
+/// A topic with its number of partitions.
+impl Paged for (String, i32) {
+    fn name(&self) -> &str {
+        &self.0
+    }
+
+    fn rows(&self) -> usize {
+        0
+    }
+}
+
+/// Takes items until the page is full.
+pub(crate) fn page<T: Paged>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut page = Vec::new();
+    let mut weight = 0;
+    for item in items {
+        weight += weight_of(&item);
+        page.push(item);
+        if weight >= PAGE_WEIGHT {
+            break;
+        }
+    }
+    page
+}
+
+/// Returns the name at which the next page begins, or `None` if `page` is the last.
+pub(crate) fn next_page<T: Paged>(page: &[T]) -> Option<String> {
+    let is_full = page.iter().map(weight_of).sum::<usize>() >= PAGE_WEIGHT;
+    page.last().filter(|_| is_full).map(|last| format!("{}\0", last.name()))
+}
+
+/// An item costs a few allocations in addition to its rows.
+fn weight_of(item: &impl Paged) -> usize {
+    4 + item.rows()
+}
+
+/// The size of a page, in rows. Reading it takes a few milliseconds of the member's thread.
+const PAGE_WEIGHT: usize = 20_000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn lag_leaves_out_a_gap() {
+    fn lag_leaves_out_a_gap_and_an_unknown_topic() {
         let mut gaps = Gaps::NONE;
         gaps.push(5..1_000);
         let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
-        owner.add_gaps(|_, _| &gaps);
+        (0..2).for_each(|index| owner.gaps.insert("t", index, &gaps));
         let at = |partition, committed, lag| PartitionLag { partition, committed, lag };
-        let topics = vec![("t".into(), vec![at(0, 4, -1), at(1, 5, -1)])];
+        let topics = vec![("t".into(), vec![at(0, 4, 0), at(1, 5, 0)]), ("unknown".into(), vec![at(0, 4, 0)])];
         let groups = vec![ConsumerGroupLag { id: "g".into(), members: 0, topics }];
 
         let merged = LagReport { groups, ..owner }.complete();
-        assert_eq!(merged.groups[0].topics[0].1, [at(0, 4, 3), at(1, 1_000, 0)]);
+        assert_eq!(merged.groups[0].topics, [("t".into(), vec![at(0, 4, 3), at(1, 1_000, 0)])]);
         assert_eq!(merged.topics[0].1, [0..1_002, 1_000..1_000]);
     }
 }

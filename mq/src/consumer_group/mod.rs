@@ -45,6 +45,7 @@ pub(crate) use consumer_state::EMBEDDED_HOST;
 pub(crate) use coordinator::{Coordinator, check_id};
 pub use description::{ConsumerGroupDescription, MemberDescription};
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};
+pub(crate) use lag::{Paged, next_page, page};
 pub use op::{ConsumerGroupReply, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
 pub(crate) use timers::Timers;
 pub(crate) use waiters::Waiters;

@@ -350,6 +350,11 @@ impl Queue {
         self.topics.iter().map(topics::Topic::describe)
     }
 
+    /// Lists the topics from this name on.
+    pub(crate) fn topics_from(&self, name: &str) -> impl Iterator<Item = TopicDescription> {
+        self.topics.iter_from(name).map(topics::Topic::describe)
+    }
+
     /// Returns what [`Queue::create_topic`] would, with an id of zeros.
     ///
     /// # Errors

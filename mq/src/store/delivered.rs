@@ -116,7 +116,7 @@ pub async fn end_offset(
         return Ok(None);
     };
     let group = GroupId(found.placement.group_of(partition));
-    let ranges = requests::offset_ranges(Some(topic.into())).linearizable().in_group(group).send(member_client).await?;
+    let ranges = requests::offset_ranges(topic.into()).linearizable().in_group(group).send(member_client).await?;
     Ok(ranges.first().and_then(|ranges| ranges.end_of(partition)))
 }
 

@@ -30,8 +30,10 @@ pub enum Query {
     TopicsById(Vec<u128>),
     /// Measures the partitions of these topics.
     Sizes(Vec<String>),
-    /// Lists the offsets that this group's partitions hold, of one topic or of all.
-    Ranges(Option<String>),
+    /// Lists the offsets that this group's partitions of a topic hold.
+    Ranges(String),
+    /// Like [`Query::Ranges`], for one page of topics from this name on.
+    RangesFrom(String),
     /// Like [`Query::Ranges`], for these partitions.
     PartitionRanges(Vec<TopicPartitions>),
     /// Describes those of the named topics in which a rewind can have left gaps.
@@ -65,8 +67,10 @@ pub enum Query {
     },
     /// Finds what a member has to check in the bucket of tiered storage.
     TierChecks(tier::CheckQuery),
-    /// Reports offsets for monitoring.
-    Lag,
+    /// Lists one page of topics from this name on, each with its number of partitions.
+    PartitionCounts(String),
+    /// Lists the committed offsets of one page of consumer groups, from this id on.
+    CommittedOffsets(String),
     /// Reads records, and waits for them up to the requested time.
     Fetch(Fetch),
     /// Finds the ends of partitions, or offsets by time.
@@ -121,8 +125,10 @@ pub enum QueueReply {
     TierChecks(Option<Box<tier::Checks>>),
     /// The result of a step of tiered storage. See [`tier::Op`].
     Tiered(Option<String>),
-    /// The offsets of topics and consumer groups, as this member sees them.
-    Lag(Box<consumer_group::LagReport>),
+    /// Topics with their numbers of partitions.
+    PartitionCounts(Vec<(String, i32)>),
+    /// Consumer groups with their committed offsets, but without their lag.
+    CommittedOffsets(Vec<consumer_group::ConsumerGroupLag>),
     /// The size in bytes of each partition of each topic.
     Sizes(Vec<Vec<u64>>),
     /// The offsets of the topics that have a partition in this group.

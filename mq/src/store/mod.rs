@@ -315,7 +315,8 @@ impl Engine for MqStore {
                 QueueReply::Topics(found.collect())
             }
             Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
-            Query::Ranges(topic) => QueueReply::Ranges(self.ranges(topic.as_deref())),
+            Query::Ranges(topic) => QueueReply::Ranges(self.ranges(&topic)),
+            Query::RangesFrom(first_topic) => QueueReply::Ranges(self.ranges_from(&first_topic)),
             Query::PartitionRanges(topics) => QueueReply::Ranges(self.partition_ranges(topics)),
             Query::RewoundTopics(names) => {
                 QueueReply::Topics(names.iter().filter_map(|name| queue.rewound_topic(name)).map(Ok).collect())
@@ -337,12 +338,12 @@ impl Engine for MqStore {
                 QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms).into())
             }
             Query::TierChecks(query) => QueueReply::TierChecks(queue.tier_checks(&query).map(Box::new)),
-            Query::Lag => {
-                let topics = queue.topics().map(|topic| (topic.name, topic.partitions));
-                let offsets = |topic: &str, index| queue.offsets(topic, index);
-                let mut report = self.consumer_groups.coordinator.lag(topics, offsets, LAG_ROWS_MAX);
-                report.add_gaps(|topic, index| self.queue.gaps(topic, index));
-                QueueReply::Lag(report.into())
+            Query::PartitionCounts(first_topic) => {
+                let counts = queue.topics_from(&first_topic).map(|topic| (topic.name, topic.partitions));
+                QueueReply::PartitionCounts(crate::consumer_group::page(counts))
+            }
+            Query::CommittedOffsets(first_id) => {
+                QueueReply::CommittedOffsets(self.consumer_groups.coordinator.committed_offsets(&first_id))
             }
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::AwaitDeliveries => return Ok(self.await_receipts(ticket, self.queue.sent())),
@@ -674,8 +675,6 @@ fn rejection(failed: TxnError) -> RequestError {
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of rows in a report of the lag. It keeps a scrape to a few milliseconds of the member's thread.
-const LAG_ROWS_MAX: usize = 20_000;
 /// The longest delay of a throttled response. It is half of the time that a request may wait.
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
 /// This many records are worth a flush before the usual interval has passed.

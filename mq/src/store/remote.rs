@@ -8,8 +8,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{LAG_ROWS_MAX, MqStore, QueueReply};
+use super::{MqStore, QueueReply};
 use crate::TopicDescription;
+use crate::consumer_group::{Paged, page};
 use crate::gaps::Gaps;
 use crate::share::{self, ShareReply};
 use crate::wire::{ErrorCode, TopicPartitions, from_stored, to_stored};
@@ -94,27 +95,25 @@ impl TopicRanges {
     }
 }
 
-impl MqStore {
-    /// Lists the offsets of this group's partitions, for one topic or for all.
-    pub(super) fn ranges(&self, topic: Option<&str>) -> Vec<TopicRanges> {
-        if let Some(name) = topic {
-            return self.queue.topic(name).and_then(|topic| self.ranges_of(topic)).into_iter().collect();
-        }
+impl Paged for TopicRanges {
+    fn name(&self) -> &str {
+        &self.name
+    }
 
-        // The list completes a report of consumer lag, which has at most `LAG_ROWS_MAX` rows. Counting the partitions
-        // of all groups makes both stop at the same topic.
-        let mut listed = Vec::new();
-        let mut rows = 0;
-        for topic in self.queue.topics() {
-            rows += topic.partitions as usize;
-            if rows > LAG_ROWS_MAX {
-                break;
-            }
-            if let Some(ranges) = self.ranges_of(topic) {
-                listed.push(ranges);
-            }
-        }
-        listed
+    fn rows(&self) -> usize {
+        self.partitions.len()
+    }
+}
+
+impl MqStore {
+    /// Lists the offsets of this group's partitions of a topic.
+    pub(super) fn ranges(&self, topic: &str) -> Vec<TopicRanges> {
+        self.queue.topic(topic).and_then(|topic| self.ranges_of(topic)).into_iter().collect()
+    }
+
+    /// Lists the offsets of this group's partitions, for one page of topics.
+    pub(super) fn ranges_from(&self, first_topic: &str) -> Vec<TopicRanges> {
+        page(self.queue.topics_from(first_topic).filter_map(|topic| self.ranges_of(topic)))
     }
 
     /// Returns `None` if this group has no partition of the topic.

@@ -24,7 +24,7 @@ use triune_transport::GroupId;
 
 use super::remote::RemoteQuery;
 use super::{MqStore, Op, Query, QueueReply, ShareQuery, TopicRanges};
-use crate::consumer_group::{self, CommitPage, CommitsFrom, ConsumerGroupReply, LagReport};
+use crate::consumer_group::{self, CommitPage, CommitsFrom, ConsumerGroupLag, ConsumerGroupReply};
 use crate::share::{self, Availability, CopyPlan, GroupSettings, Partition, Poll, ShareReply};
 use crate::transaction::{self, Sender, TransactionReply};
 use crate::wire::{
@@ -214,7 +214,7 @@ pub(crate) fn partition_sizes(topics: Vec<String>) -> QueueRead<Vec<Vec<u64>>> {
 }
 
 /// Lists the offsets in the group's partitions of one topic, or of all.
-pub(crate) fn offset_ranges(topic: Option<String>) -> QueueRead<Vec<TopicRanges>> {
+pub(crate) fn offset_ranges(topic: String) -> QueueRead<Vec<TopicRanges>> {
     QueueRead::new(Query::Ranges(topic), |reply| unpack!(reply, QueueReply::Ranges(ranges) => ranges))
 }
 
@@ -270,8 +270,16 @@ pub(crate) fn commit_page(from: CommitsFrom, bytes_max: usize) -> QueueRead<Comm
     )
 }
 
-pub(crate) fn lag() -> QueueRead<LagReport> {
-    QueueRead::new(Query::Lag, |reply| unpack!(reply, QueueReply::Lag(report) => *report))
+pub(crate) fn offset_ranges_from(first_topic: String) -> QueueRead<Vec<TopicRanges>> {
+    QueueRead::new(Query::RangesFrom(first_topic), |reply| unpack!(reply, QueueReply::Ranges(ranges) => ranges))
+}
+
+pub(crate) fn partition_counts(first_topic: String) -> QueueRead<Vec<(String, i32)>> {
+    QueueRead::new(Query::PartitionCounts(first_topic), |reply| unpack!(reply, QueueReply::PartitionCounts(all) => all))
+}
+
+pub(crate) fn committed_offsets(first_id: String) -> QueueRead<Vec<ConsumerGroupLag>> {
+    QueueRead::new(Query::CommittedOffsets(first_id), |reply| unpack!(reply, QueueReply::CommittedOffsets(all) => all))
 }
 
 // Share groups

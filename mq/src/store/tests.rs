@@ -183,7 +183,8 @@ fn the_queue_conforms() {
     let mut queries = vec![
         Query::Topics(None),
         Query::Transaction(transaction::Query::Describe(vec!["id".into()])),
-        Query::Lag,
+        Query::RangesFrom(String::new()),
+        Query::CommittedOffsets(String::new()),
         Query::Offsets(vec![newest]),
     ];
     for (topic, partition, offset) in [("a", 0, 0), ("a", 0, 5), ("a", 1, 0), ("b", 0, 0)] {

@@ -123,7 +123,7 @@ impl Inspector {
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
 
         let mut offsets = vec![0..0; topic.partitions as usize];
-        for reply in join_all(topic.groups().map(|group| self.monitor.ranges(group, Some(name.into())))).await {
+        for reply in join_all(topic.groups().map(|group| self.monitor.ranges(group, name.into()))).await {
             for found in reply.ok_or(InspectError::NoReplica)? {
                 found.copy_to(&mut offsets);
             }

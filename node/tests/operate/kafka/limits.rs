@@ -22,10 +22,15 @@ impl Member {
         self.find_metric(name).expect(name)
     }
 
-    fn find_metric(&self, name: &str) -> Option<usize> {
+    fn page(&self) -> String {
         let (mut http, mut page) = (Client::connect(&self.cluster.endpoints()[self.at]).0, String::new());
         http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         http.read_to_string(&mut page).unwrap();
+        page
+    }
+
+    fn find_metric(&self, name: &str) -> Option<usize> {
+        let page = self.page();
         page.lines().find_map(|line| line.strip_prefix(&format!("triune_{name} "))?.trim_end_matches(".0").parse().ok())
     }
 }
@@ -168,4 +173,39 @@ fn at_a_shared_limit_the_largest_user_waits_and_nothing_is_forgotten() {
     client.0.write_all(&[&(3_u32 << 20).to_be_bytes()[..], &vec![0; 5 << 19]].concat()).unwrap();
     until("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));
     assert_eq!(member.connect().produce(&late), Ok(1));
+}
+
+#[test]
+fn abandoned_consumer_groups_cost_only_detail_in_the_metrics() {
+    let member = &Member { cluster: super::start_single_member(), at: 0 };
+    let client = &mut member.connect();
+    // Each list, of partitions and of committed offsets, is longer than a page and than the limit on series.
+    for name in ["a", "b", "c"] {
+        let wide =
+            CreatableTopic { name: name.into(), num_partitions: 10_000, replication_factor: -1, ..Default::default() };
+        client.call(&CreateTopicsRequest { topics: vec![wide], ..Default::default() });
+    }
+    client.produce(&produce("t", batch("unread"))).unwrap();
+    let mut commit = |group_id: &str, topic: &str, count| {
+        let partitions =
+            (0..count).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() });
+        let topic = OffsetCommitRequestTopic { name: topic.into(), partitions: partitions.collect(), topic_id: 0 };
+        let request = OffsetCommitRequest { group_id: group_id.into(), topics: vec![topic], ..Default::default() };
+        assert_eq!(client.call(&request).topics[0].partitions[0].error_code, ErrorCode::NONE);
+    };
+    commit("abandoned-1", "a", 10_000);
+    commit("abandoned-2", "c", 10_000);
+    commit("payments", "t", 1);
+
+    let page = until("the lag is exported", || Some(member.page()).filter(|page| page.contains("lag_truncated 0")));
+    for line in [
+        r#"kafka_consumergroup_lag_sum{consumergroup="payments",topic="t"} 1"#,
+        r#"kafka_consumergroup_lag_sum{consumergroup="abandoned-2",topic="c"} 0"#,
+        r#"kafka_consumergroup_members{consumergroup="payments"} 0"#,
+        r#"kafka_topic_partitions{topic="t"} 1"#,
+        "triune_mq_lag_omitted_partitions 10002",
+    ] {
+        assert!(page.lines().any(|found| found == line), "{line} is missing");
+    }
+    assert_eq!(page.lines().filter(|line| line.starts_with("kafka_consumergroup_lag{")).count(), 20_000);
 }

@@ -1,1 +1,1 @@
-"""SQL sources: the transactional outbox and change data capture."""
+"""SQL sources: the transactional outbox."""

@@ -8,22 +8,21 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from sources.source import CACHE_DATABASE, MEMBER_FLAGS, POSTGRES_SETTINGS, Source, on_each_version
-from support import install
+from support import HOST, install
 
 TABLES = "calls", "commits", "state", "applied", "rejected"
 # Like an online rewrite, it leaves a table that is empty for every older snapshot.
-COPY_AND_REFILL = """BEGIN; LOCK {0}; CREATE TEMP TABLE copy ON COMMIT DROP AS TABLE {0}; TRUNCATE {0};
-    INSERT INTO {0} TABLE copy; SELECT pg_sleep(0.03); COMMIT"""
+UNSAFE_REWRITE = "BEGIN; ALTER TABLE {0} SET UNLOGGED; ALTER TABLE {0} SET LOGGED; SELECT pg_sleep(0.03); COMMIT"
 
 
 def pg_repack(source, table):
-    postgres = source.postgres
-    postgres.run("pg_repack", "--elevel=ERROR", f"--dbname={source.url('postgres')}", f"--table={table}")
+    server = f"--host={HOST}", f"--port={source.postgres.ports[0]}", "--username=postgres", "--dbname=postgres"
+    source.postgres.run("pg_repack", *server, "--elevel=ERROR", f"--table={table}")
 
 
 def plain_sql(source, table):
     """For a version that has no package of pg_repack."""
-    rewrites = [COPY_AND_REFILL, COPY_AND_REFILL, "VACUUM FULL {}", "REINDEX TABLE CONCURRENTLY {}"]
+    rewrites = [UNSAFE_REWRITE, UNSAFE_REWRITE, "VACUUM FULL {}", "REINDEX TABLE CONCURRENTLY {}"]
     source.run("installer", source.cluster.random.choice(rewrites).format(table))
 
 

@@ -2,7 +2,7 @@
 //!
 //! The leader rejects proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
 //! request with its own message, and resends it while the target responds to heartbeats. This state outlives the
-//! leadership, so that the outcome can be reported. At the deadline the transfer ends and proposals resume.
+//! leadership, so that the outcome can be reported. When it times out, proposals resume.
 //!
 //! A replica that still leads gives up after the minimum election timeout. A target with a bad link may have begun a
 //! term that it cannot win, and then deposes the leader at any later time. The election that follows adds to the pause.
@@ -123,7 +123,7 @@ impl Transfer {
     }
 
     /// Records that `from` has responded to a heartbeat, and so still follows this leader. Returns whether it is the
-    /// target and must be asked again. Otherwise one lost request would stop all proposals until the deadline.
+    /// target and must be asked again. Otherwise one lost request would stop all proposals until the timeout.
     pub(crate) fn should_resend_to(&mut self, from: NodeId, cfg: &Config, now: Nanos) -> bool {
         let Some(request) = self.0.as_mut().filter(|request| request.target == from) else { return false };
         // An early response has probably crossed the request.

@@ -36,6 +36,7 @@ pub struct PostgresOutbox {
     connection: Option<Kept>,
     /// Lets the next read skip deleted rows. Only `triune.read` interprets it, and ignores one of another server.
     hint: Option<String>,
+    reads: u64,
     /// The maximum number of parts that one statement settles. A failure halves it, because the cause may be a timeout.
     step_parts_max: usize,
 }
@@ -43,7 +44,7 @@ pub struct PostgresOutbox {
 impl PostgresOutbox {
     /// Creates the outbox. It connects at the first call.
     pub fn new(connector: Connector) -> Self {
-        Self { connector, connection: None, hint: None, step_parts_max: STEP_PARTS_MAX }
+        Self { connector, connection: None, hint: None, reads: 0, step_parts_max: STEP_PARTS_MAX }
     }
 
     /// Returns the last row of the result, and the rows before it.
@@ -80,7 +81,9 @@ impl PostgresOutbox {
         // The first part must be whole, whatever the page's limit is.
         let limits = [transactions_max, ROWS_MAX, bytes_max.max(parts::BYTES_MAX)];
         let [transactions_max, rows_max, bytes_max] = limits.map(|max| i64::try_from(max).unwrap_or(i64::MAX));
-        let hint = self.hint.take();
+        self.reads += 1;
+        // The hint would hide rows that an operator has copied back into the tables, because their xids are old.
+        let hint = self.hint.take().filter(|_| !self.reads.is_multiple_of(HINTED_READS_MAX));
         let values = [
             (&transactions_max as _, Type::INT8),
             (&rows_max as _, Type::INT8),
@@ -93,52 +96,50 @@ impl PostgresOutbox {
             if summary.is_prepared {
                 return Ok((summary, rows));
             }
-            self.prepare().await?;
+            self.query_without_timeout("SELECT triune.prepare()", &[]).await?;
         }
         Err(Error::Unavailable(format!("the outbox was not prepared after {READS_MAX} reads")))
     }
 
-    /// This compares all waiting transactions, and cannot be split. Under a timeout, it might never finish.
-    async fn prepare(&mut self) -> Result<(), Error> {
-        let statements =
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; SELECT triune.prepare(); COMMIT";
+    /// For the rare statements that cannot be split. Under the role's timeout, they might never finish.
+    async fn query_without_timeout(&mut self, statement: &str, values: &Values<'_>) -> Result<Row, Error> {
         let connection = self.take_connection().await?;
-        connection.session.execute(statements).await.map_err(classify)?;
+        let session = &connection.session;
+        session.execute(&format!("{BEGIN}; SET LOCAL statement_timeout = 0")).await.map_err(classify)?;
+        let row = session.query_one(statement, values).await.map_err(classify)?;
+        session.execute("COMMIT").await.map_err(classify)?;
         self.keep(connection);
-        Ok(())
+        Ok(row)
     }
 
-    /// Runs one step of `settlement`. Only the last one has `to`, and moves the position.
-    async fn settle_step(
+    /// Runs the steps of a settlement in one transaction.
+    async fn settle_in_steps(
         &mut self,
-        step: &Step,
         from: &OutboxPosition,
-        to: Option<&OutboxPosition>,
+        to: &OutboxPosition,
         settlement: &Settlement,
     ) -> Result<bool, Error> {
-        let from_batch = (!settlement.takes_over).then_some(from.batch.cast_signed());
-        let to_cluster = &to.unwrap_or(from).cluster;
-        let to_batch = to.map(|to| to.batch.cast_signed());
-        let rewind = to.and(settlement.rewind.as_ref());
-        let rewind_cluster = rewind.and_then(|position| position.cluster.as_deref());
-        let rewind_batch = rewind.map(|position| position.batch.cast_signed());
-        let values = [
-            (&from.cluster as _, Type::TEXT),
-            (&from_batch as _, Type::INT8),
-            (to_cluster as _, Type::TEXT),
-            (&to_batch as _, Type::INT8),
-            (&step.txns as _, Type::INT8_ARRAY),
-            (&step.last_ns as _, Type::INT8_ARRAY),
-            (&step.ends as _, Type::BOOL_ARRAY),
-            (&step.rejected.txns as _, Type::INT8_ARRAY),
-            (&step.rejected.after_ns as _, Type::INT8_ARRAY),
-            (&step.rejected.last_ns as _, Type::INT8_ARRAY),
-            (&step.rejected.reasons as _, Type::TEXT_ARRAY),
-            (&rewind_cluster as _, Type::TEXT),
-            (&rewind_batch as _, Type::INT8),
-        ];
-        let statement = "SELECT triune.settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)";
-        get(&self.query(statement, &values).await?.0, "settle")
+        let steps = settling::steps(settlement, self.step_parts_max);
+        let connection = self.take_connection().await?;
+        let session = &connection.session;
+        let needs_begin = steps.len() > 1 || !connection.is_read_committed;
+        if needs_begin {
+            session.execute(BEGIN).await.map_err(classify)?;
+        }
+        // Only the first step can find another position, because it keeps the state locked.
+        let mut is_settled = true;
+        for (step, number) in steps.iter().zip(1..) {
+            let to = (number == steps.len()).then_some(to);
+            is_settled = settle_step(session, step, from, to, settlement).await?;
+            if !is_settled {
+                break;
+            }
+        }
+        if needs_begin {
+            session.execute("COMMIT").await.map_err(classify)?;
+        }
+        self.keep(connection);
+        Ok(is_settled)
     }
 }
 
@@ -159,26 +160,18 @@ impl Outbox for PostgresOutbox {
         to: &OutboxPosition,
         settlement: &Settlement,
     ) -> Result<bool, Error> {
-        let mut steps = settling::steps(settlement, self.step_parts_max).into_iter().peekable();
-        while let Some(step) = steps.next() {
-            let to = steps.peek().is_none().then_some(to);
-            match self.settle_step(&step, from, to, settlement).await {
-                Ok(true) => {}
-                Ok(false) => return Ok(false),
-                Err(error) => {
-                    self.step_parts_max = self.step_parts_max.min(settlement.len()).div_ceil(2).max(1);
-                    return Err(error);
-                }
-            }
-        }
-        self.step_parts_max = STEP_PARTS_MAX;
-        Ok(true)
+        let result = self.settle_in_steps(from, to, settlement).await;
+        self.step_parts_max = match result {
+            Ok(_) => STEP_PARTS_MAX,
+            Err(_) => self.step_parts_max.min(settlement.len()).div_ceil(2).max(1),
+        };
+        result
     }
 
     async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), Error> {
         let batch = at.batch.cast_signed();
         let values = [(&at.cluster as _, Type::TEXT), (&batch as _, Type::INT8)];
-        self.query("SELECT triune.skip_missing($1, $2)", &values).await?;
+        self.query_without_timeout("SELECT triune.skip_missing($1, $2)", &values).await?;
         Ok(())
     }
 
@@ -212,7 +205,7 @@ impl Outbox for PostgresOutbox {
     }
 
     async fn retry(&mut self) -> Result<u64, Error> {
-        count(&self.query("SELECT triune.retry()", &[]).await?.0, "retry")
+        count(&self.query_without_timeout("SELECT triune.retry()", &[]).await?, "retry")
     }
 
     async fn invalidations(&mut self, size: TxnSize, bookmark: Option<&str>) -> Result<Invalidations, Error> {
@@ -284,11 +277,44 @@ impl Connection {
         if self.is_read_committed {
             return self.session.query(statement, values).await;
         }
-        self.session.execute("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+        self.session.execute(BEGIN).await?;
         let rows = self.session.query(statement, values).await?;
         self.session.execute("COMMIT").await?;
         Ok(rows)
     }
+}
+
+/// Runs one step of `settlement`. Only the last one has `to`, and moves the position.
+async fn settle_step(
+    session: &Session,
+    step: &Step,
+    from: &OutboxPosition,
+    to: Option<&OutboxPosition>,
+    settlement: &Settlement,
+) -> Result<bool, Error> {
+    let from_batch = (!settlement.takes_over).then_some(from.batch.cast_signed());
+    let to_cluster = &to.unwrap_or(from).cluster;
+    let to_batch = to.map(|to| to.batch.cast_signed());
+    let rewind = to.and(settlement.rewind.as_ref());
+    let rewind_cluster = rewind.and_then(|position| position.cluster.as_deref());
+    let rewind_batch = rewind.map(|position| position.batch.cast_signed());
+    let values = [
+        (&from.cluster as _, Type::TEXT),
+        (&from_batch as _, Type::INT8),
+        (to_cluster as _, Type::TEXT),
+        (&to_batch as _, Type::INT8),
+        (&step.txns as _, Type::INT8_ARRAY),
+        (&step.last_ns as _, Type::INT8_ARRAY),
+        (&step.ends as _, Type::BOOL_ARRAY),
+        (&step.rejected.txns as _, Type::INT8_ARRAY),
+        (&step.rejected.after_ns as _, Type::INT8_ARRAY),
+        (&step.rejected.last_ns as _, Type::INT8_ARRAY),
+        (&step.rejected.reasons as _, Type::TEXT_ARRAY),
+        (&rewind_cluster as _, Type::TEXT),
+        (&rewind_batch as _, Type::INT8),
+    ];
+    let statement = "SELECT triune.settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)";
+    get(&session.query_one(statement, &values).await.map_err(classify)?, "settle")
 }
 
 /// The last row of `triune.read`. The type `triune.page_row` describes its columns.
@@ -388,6 +414,9 @@ const VERSION: i64 = 5;
 const ROWS_MAX: usize = 4 * parts::ROWS_MAX;
 /// The parts that a batch takes.
 const STEP_PARTS_MAX: usize = 1_000;
+/// About five seconds of polling.
+const HINTED_READS_MAX: u64 = 250;
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Two reads suffice, unless the server restarts in between.
 const READS_MAX: usize = 4;
 /// A hundred years.

@@ -1,7 +1,7 @@
 //! Splits a settlement into steps, each of which is one call of `triune.settle`. It does no I/O.
 //!
 //! A settlement usually has one batch, and takes one step. After a rollback of the database it can have 100,000 parts,
-//! which no `statement_timeout` allows. Only the last step moves the position, so any step can be repeated.
+//! which no `statement_timeout` allows. The steps share one transaction, and the last one moves the position.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,11 +21,10 @@ pub trait Outbox: Send {
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
-    /// Acknowledges finished batches, if the position equals `from`: applies `settlement`, and then clears the clone
-    /// probe and sets the position to `to`, all durably. Returns whether it did. After an error, a part of the
-    /// settlement may have been applied.
+    /// Acknowledges finished batches. In one durable SQL transaction: locks the position and, if it equals `from`,
+    /// applies `settlement`, clears the clone probe, and sets the position to `to`. Returns whether it did.
     ///
-    /// It removes only calls that a page has had. Ids that are not in the outbox are skipped. A settlement can have
+    /// The calls after the last one of a page stay. Ids that are not in the outbox are skipped. A settlement can have
     /// 100,000 ids.
     async fn settle(
         &mut self,
@@ -34,7 +33,7 @@ pub trait Outbox: Send {
         settlement: &Settlement,
     ) -> Result<bool, Error>;
 
-    /// Gives up some of what [`Page::missing`] describes, if the position equals `at`. The dead-letter table records it.
+    /// Gives up the transactions without calls (see [`Page::missing`]), if the position equals `at`. The dead-letter table records it.
     async fn skip_missing(&mut self, at: &OutboxPosition) -> Result<(), Error>;
 
     /// Checks whether another reader serves the outbox: pages have [`Page::is_probed`] until the next settlement.

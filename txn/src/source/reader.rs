@@ -372,7 +372,7 @@ impl Reader {
     /// Later transactions must not overtake the missing one, which a restore may still bring.
     async fn stop_at_missing(&mut self, io: &mut impl ReaderIo, position: &OutboxPosition, missing: &str) -> End {
         let reason = format!(
-            "{missing}; the table was emptied or only partly restored. Restore the rows before you resume, or give them up \
+            "{missing}; the table was emptied or only partly restored. Restore the rows of the waiting transactions, or give them up \
              with --skip, which triune.rejected records"
         );
         // The next round must look at the cursor, even if the page is empty by then.

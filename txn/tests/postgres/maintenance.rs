@@ -8,10 +8,7 @@ const READER_WAITS: &str = "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait
 
 /// Like an online rewrite, it leaves a table that is empty for every older snapshot.
 fn rewrite(table: &str) -> String {
-    format!(
-        "CREATE TEMP TABLE copy ON COMMIT DROP AS TABLE triune.{table}; TRUNCATE triune.{table};
-        INSERT INTO triune.{table} TABLE copy; COMMIT"
-    )
+    format!("ALTER TABLE triune.{table} SET UNLOGGED; ALTER TABLE triune.{table} SET LOGGED; COMMIT")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -103,12 +100,22 @@ async fn a_call_that_arrives_after_its_transaction_was_read_is_not_settled() {
 async fn calls_without_a_commit_are_rejected_and_can_be_retried() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    server.sql(&format!("{} TRUNCATE triune.commits", call("a")));
+    server.sql(&format!("{} DELETE FROM triune.commits", call("a")));
+    server.sql("SET triune.has_calls = yes; SELECT triune.invalidate(0, 'stale')");
     server.sql(&format!("ALTER TABLE triune.calls DISABLE TRIGGER USER; {}", call("b")));
     // Its tasks take turns by the second.
-    server.wait_until("SELECT triune.maintain(1000, 1000) OR (SELECT count(*) = 2 FROM triune.rejected)");
-    assert_eq!(outbox.retry().await.unwrap(), 2);
-    assert_eq!(drained(&mut outbox).await, ["KV.DEL a", "KV.DEL b"]);
+    server.wait_until("SELECT triune.maintain(1000, 1000) OR (SELECT count(*) = 3 FROM triune.rejected)");
+    assert_eq!(drained(&mut outbox).await, ["INVALIDATE stale (always)"]);
+    assert_eq!(outbox.retry().await.unwrap(), 3);
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL a", "INVALIDATE stale (always)", "KV.DEL b"]);
+}
+
+#[test]
+fn emptying_the_whole_outbox_leaves_a_notice_if_transactions_wait() {
+    let server = migrated(&[]);
+    let empty = "TRUNCATE triune.calls, triune.commits;";
+    let reasons = server.sql(&format!("{empty} {} {empty} SELECT reason FROM triune.rejected", call("a")));
+    assert_eq!(reasons, "t\na TRUNCATE has removed 1 transactions from triune.commits before Triune applied them");
 }
 
 #[tokio::test]
@@ -142,8 +149,52 @@ async fn a_settlement_that_times_out_continues_in_smaller_steps() {
     let page = read(&mut outbox).await;
     for _ in 0..2 {
         outbox.settle(&page.position, &position(1), &applied(&page)).await.unwrap_err();
+        assert_eq!(read(&mut outbox).await, page);
     }
     settle(&mut outbox, &page).await;
     assert_eq!(read(&mut outbox).await, Page { position: position(1), ..Page::default() });
     assert_eq!(server.sql("SELECT string_agg(encode(args[2], 'escape'), '') FROM triune.history(0)"), "abcd");
+}
+
+#[tokio::test]
+async fn a_restore_into_a_partly_expired_settlement_reports_what_is_gone() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    drain(&mut outbox).await;
+    server.sql("DO $$ BEGIN FOR n IN 1..1001 LOOP PERFORM triune.delete('k'); COMMIT; END LOOP; END $$");
+    let page = outbox.read(1001, 1 << 20).await.unwrap();
+    settle(&mut outbox, &page).await;
+    server.sql("DELETE FROM triune.applied WHERE logged <= 1000");
+    let rewind = Settlement { rewind: Some(position(1)), ..Settlement::default() };
+    assert!(outbox.settle(&position(2), &position(3), &rewind).await.unwrap());
+    assert!(server.sql("SELECT reason FROM triune.rejected").contains("are gone"));
+}
+
+#[tokio::test]
+async fn one_skip_gives_up_every_transaction_without_calls() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    server.sql(&format!("{} DELETE FROM triune.calls WHERE args[2] = 'x'", ["x", "a", "x", "b"].map(call).concat()));
+    let page = read(&mut outbox).await;
+    outbox.skip_missing(&page.position).await.unwrap();
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL a", "KV.DEL b"]);
+}
+
+#[tokio::test]
+async fn transactions_that_are_copied_back_are_found_behind_the_hint() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    server.sql(&format!(
+        "{} CREATE TABLE calls AS TABLE triune.calls; CREATE TABLE commits AS TABLE triune.commits;
+        DELETE FROM triune.calls; DELETE FROM triune.commits; {}",
+        call("old"),
+        call("new")
+    ));
+    assert_eq!(drained(&mut outbox).await, ["KV.DEL new"]);
+    server.sql("INSERT INTO triune.calls TABLE calls; INSERT INTO triune.commits TABLE commits");
+    let mut found = Vec::new();
+    for _ in 0..250 {
+        found.extend(drained(&mut outbox).await);
+    }
+    assert_eq!(found, ["KV.DEL old"]);
 }

@@ -79,6 +79,23 @@ async fn the_functions_of_the_owner_use_nothing_from_the_search_path_of_their_ca
     .await;
 }
 
+/// These take other types than the built-in ones, so they would win although `pg_catalog` comes first.
+#[test]
+fn neither_the_migration_nor_a_call_uses_a_function_of_the_schema_public() {
+    let server = Postgres::start();
+    let body = "LANGUAGE plpgsql AS $$ BEGIN RAISE 'it has run'; END $$";
+    server.sql(&format!(
+        "CREATE FUNCTION convert_to(text, text) RETURNS bytea {body}; CREATE FUNCTION convert_from(bytea, text) RETURNS text {body};
+        CREATE FUNCTION array_append(bytea[], bytea) RETURNS bytea[] {body};
+        CREATE FUNCTION oids(oid[], oid[]) RETURNS oid[] {body}; CREATE OPERATOR || (LEFTARG = oid[], RIGHTARG = oid[], FUNCTION = oids);
+        CREATE FUNCTION bytes(bytea[], bytea[]) RETURNS bytea[] {body};
+        CREATE OPERATOR || (LEFTARG = bytea[], RIGHTARG = bytea[], FUNCTION = bytes);
+        {MIGRATION} CREATE TABLE t (id int); SELECT triune.track('t', '{{id}}', 0); TABLE triune.tracked;
+        BEGIN; SELECT triune.redis(0, 'SET', 'k', 'v'), triune.redis(0, 'SETEX', 'k', 1, 2), triune.redis_bytes(0, 'SET', 'k', 'v'),
+            triune.publish('t', 'k', 'v'), triune.script(0, 'EVAL', 'return 1', '{{k}}'); TABLE triune.pending"
+    ));
+}
+
 /// The table at the top of the migration is what an administrator approves.
 #[test]
 fn the_migration_lists_every_function_that_runs_as_its_owner() {

@@ -138,6 +138,7 @@ async fn a_mistake_in_a_track_is_an_error() {
         ("'t', 'k', 16", "from 0 to 15"),
         ("'t', NULL, 0", "1 to 100 pieces"),
         ("'t', repeat('{id}', 101), 0", "1 to 100 pieces"),
+        ("'t', repeat('k', 1001), 0", "more than 1000 characters"),
         ("'t', 'k:{idd}', 8", "the column idd does not exist"),
         ("'t', 'k:{ctid}', 8", "the column ctid does not exist"),
         ("'t', 'k:{id', 8", "a single brace"),

@@ -43,6 +43,9 @@ async fn a_schema_of_an_earlier_build_is_not_read() {
 #[test]
 fn a_schema_that_another_role_has_prepared_is_rejected() {
     let server = Postgres::start();
-    server.sql(&format!("{OWNER} CREATE ROLE other; CREATE SCHEMA triune_tracks AUTHORIZATION other"));
-    assert!(server.try_sql(&format!("SET ROLE owner; {MIGRATION}")).unwrap_err().contains("belongs to another role"));
+    server.sql(
+        "CREATE ROLE other; CREATE SCHEMA triune AUTHORIZATION other; SET ROLE other;
+        CREATE FUNCTION triune.version() RETURNS int LANGUAGE plpgsql AS $$ BEGIN RAISE 'it has run'; END $$",
+    );
+    assert!(server.try_sql(MIGRATION).unwrap_err().contains("belongs to another role"));
 }

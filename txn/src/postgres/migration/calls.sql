@@ -195,6 +195,7 @@ END $$;
 -- What applications call --------------------------------------------------------------------------------------------
 -- These run as the caller, and turn values into bytes. Wherever a function has several forms, one takes text and the
 -- others only what has a type. So a parameter without a type is always text, and bytes have names of their own.
+-- A search_path would cost each call, so they give the schema of each name that one on the caller's path could outrank.
 
 CREATE OR REPLACE FUNCTION triune.is_json(value text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -230,7 +231,7 @@ BEGIN
 END $$;
 
 -- The patterns of text that checked_bytes_of must see. Only these two encodings can have U+FFFD.
-CREATE OR REPLACE FUNCTION triune.suspect_patterns() RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION triune.suspect_patterns() RETURNS text[] LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN ARRAY[E'\\\\x%', '[object Object]',
         CASE WHEN getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') THEN convert_from(decode('25efbfbd25', 'hex'), 'UTF8') END];
@@ -239,13 +240,14 @@ END $$;
 -- PostgreSQL inlines this, so ordinary text costs no call.
 CREATE OR REPLACE FUNCTION triune.bytes_of(value anyelement) RETURNS bytea LANGUAGE sql AS $$
     SELECT CASE WHEN value::text COLLATE "C" LIKE ANY (triune.suspect_patterns())
-                THEN triune.checked_bytes_of(value::text COLLATE "C") ELSE convert_to(value::text, 'UTF8') END
+                THEN triune.checked_bytes_of(value::text COLLATE "C") ELSE pg_catalog.convert_to(value::text, 'UTF8') END
 $$;
 
 CREATE OR REPLACE FUNCTION triune.bytes_of(value bytea) RETURNS bytea LANGUAGE sql IMMUTABLE AS 'SELECT value';
 
 -- For arguments that share a type. Beside a float, an integer becomes a float too, and a large one would lose digits.
-CREATE OR REPLACE FUNCTION triune.bytes_of_unrounded(value anyelement) RETURNS bytea LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.bytes_of_unrounded(value anyelement) RETURNS bytea
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF pg_typeof(value) IN ('float4'::regtype, 'float8'::regtype) AND strpos(value::text, 'e+') > 0 THEN
         PERFORM triune.refuse(format(
@@ -259,7 +261,7 @@ DECLARE
     item pg_catalog.text;
 BEGIN
     FOREACH item IN ARRAY texts LOOP
-        bytes := array_append(bytes, triune.bytes_of(item));
+        bytes := pg_catalog.array_append(bytes, triune.bytes_of(item));
     END LOOP;
     RETURN bytes;
 END $$;
@@ -303,7 +305,7 @@ BEGIN
     EXECUTE format(definition, 'invalidate', 'database bigint, key anycompatible',
         'append_invalidation(database, triune.bytes_of(key))');
     EXECUTE format(definition, 'redis_bytes', 'database bigint, command text, key text, VARIADIC rest bytea[]',
-        'append_command(database, ARRAY[triune.bytes_of(command), triune.bytes_of(key)] || rest)');
+        'append_command(database, ARRAY[triune.bytes_of(command), triune.bytes_of(key)] OPERATOR(pg_catalog.||) rest)');
     EXECUTE format(definition, 'redis_bytes', 'database bigint, command bytea[]', 'append_command(database, command)');
     EXECUTE format(definition, 'script',
         'database bigint, command text, script text, keys text[] DEFAULT ''{}'', args text[] DEFAULT ''{}''',
@@ -315,7 +317,7 @@ BEGIN
     -- arguments that are not text: one bit of `typed` each. The first of them has any type, and the others share one.
     FOR typed IN 0 .. 31 LOOP
         parameters := 'database bigint, command text';
-        arguments := 'convert_to(command, ''UTF8'')';
+        arguments := 'pg_catalog.convert_to(command, ''UTF8'')';
         FOR place IN 0 .. 4 LOOP
             EXIT WHEN typed >> place = 0;
             kind := CASE WHEN (typed >> place) & 1 = 0 THEN 'text'
@@ -333,7 +335,7 @@ BEGIN
                 item pg_catalog.text;
             BEGIN
                 FOREACH item IN ARRAY rest LOOP
-                    args := array_append(args, triune.bytes_of(item));
+                    args := pg_catalog.array_append(args, triune.bytes_of(item));
                 END LOOP;
                 RETURN triune.append_command(database, args);
             END $$ $sql$, parameters, arguments);

@@ -6,7 +6,7 @@
 -- The tables are empty most of the time, and a plan made then would read them whole for each row of a backlog. So these
 -- functions allow only index scans and nested loops. OFFSET 0 keeps a subquery on the inner side of its loop.
 
--- Every function begins with this. An online rewrite such as pg_repack is not MVCC-safe: a snapshot from before its end
+-- Every function on these tables begins with this. An online rewrite such as pg_repack is not MVCC-safe: a snapshot from before its end
 -- sees the table as empty. So each snapshot must be taken after the locks, which only a VOLATILE function does.
 CREATE OR REPLACE FUNCTION triune.lock_tables() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -223,7 +223,7 @@ BEGIN
         RETURN state.delivered;
     END IF;
     SELECT * INTO next FROM (
-        (SELECT from_batch, from_delivered, applied_at, settled FROM triune.applied WHERE from_batch >= to_batch ORDER BY logged, settled LIMIT 1)
+        (SELECT from_batch, from_delivered, applied_at, settled FROM triune.applied WHERE from_batch >= to_batch ORDER BY from_batch, settled LIMIT 1)
         UNION ALL
         SELECT state.batch, state.delivered, now(), state.settled + 1
     ) AS later ORDER BY settled LIMIT 1;
@@ -279,6 +279,9 @@ DECLARE
     replayed      constant bigint := last_ns[array_position(txns, 0)];
     taken         record;
     bytes         bigint;
+    -- A large settlement takes several calls in one transaction. Each of their rows names the state before the first.
+    from_delivered constant bigint := coalesce(
+        (SELECT a.from_delivered FROM triune.applied AS a WHERE a.from_batch = old.batch ORDER BY a.settled LIMIT 1), old.delivered);
 BEGIN
     IF old.batch <> coalesce(from_batch, old.batch) OR old.cluster IS DISTINCT FROM from_cluster THEN
         RETURN false;
@@ -297,7 +300,7 @@ BEGIN
     -- With the row and its index entry.
     bytes := pg_column_size(taken.calls) + 150;
     INSERT INTO triune.applied (logged, settled, logged_bytes, from_batch, from_delivered, calls)
-    VALUES (old.logged + cardinality(taken.calls), old.settled + 1, old.logged_bytes + bytes, old.batch, old.delivered, taken.calls);
+    VALUES (old.logged + cardinality(taken.calls), old.settled + 1, old.logged_bytes + bytes, old.batch, from_delivered, taken.calls);
     IF new_delivered = old.logged THEN
         new_delivered := new_delivered + cardinality(taken.calls);
     END IF;
@@ -313,14 +316,13 @@ BEGIN
     RETURN true;
 END $$;
 
--- If the state is the expected one: gives up some of the calls that triune.read reports as missing, and leaves notices in
+-- If the state is the expected one: gives up the calls that are missing, and leaves notices in
 -- triune.rejected. Triune calls this only after `triune source resume --skip`.
 CREATE OR REPLACE FUNCTION triune.skip_missing(at_cluster text, at_batch bigint) RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' SET enable_seqscan = off SET jit = off AS $$
 DECLARE
     state   triune.state := triune.lock_state();
     resumes bigint;
-    waiting triune.commits;
 BEGIN
     IF (state.cluster, state.batch) IS DISTINCT FROM (at_cluster, at_batch) THEN
         RETURN;
@@ -332,13 +334,13 @@ BEGIN
         UPDATE triune.state SET delivered = resumes;
         RETURN;
     END IF;
-    FOR waiting IN SELECT * FROM triune.commits ORDER BY seq, txn LIMIT 1000 LOOP
-        EXIT WHEN EXISTS (SELECT FROM triune.calls WHERE txn = waiting.txn AND n > coalesce(waiting.applied_n, triune.lowest()));
-        DELETE FROM triune.commits WHERE txn = waiting.txn;
-        INSERT INTO triune.rejected (txn, n, reason, committed_at)
-        VALUES (waiting.txn, 0, 'the calls were missing from triune.calls, and an operator has skipped them', waiting.committed_at)
-        ON CONFLICT DO NOTHING;
-    END LOOP;
+    WITH skipped AS (
+        DELETE FROM triune.commits AS m
+        WHERE NOT EXISTS (SELECT FROM triune.calls WHERE txn = m.txn AND n > coalesce(m.applied_n, triune.lowest())) RETURNING *
+    )
+    INSERT INTO triune.rejected (txn, n, reason, committed_at)
+    SELECT txn, 0, 'the calls were missing from triune.calls, and an operator has skipped them', committed_at FROM skipped
+    ON CONFLICT DO NOTHING;
 END $$;
 
 -- Asks whether another cluster reads this database. That one answers with its next batch.
@@ -443,17 +445,29 @@ END $$;
 -- Moves the oldest calls to triune.rejected if they have no row in triune.commits, because no page would ever have them.
 -- Returns whether there were any. It does not stop the source: any writer can cause this, by setting triune.has_calls.
 CREATE OR REPLACE FUNCTION triune.reject_orphans() RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    orphan      triune.calls;
+    has_orphans boolean := false;
 BEGIN
-    WITH orphans AS (
+    FOR orphan IN
         DELETE FROM triune.calls WHERE ctid = ANY (ARRAY(
             SELECT ctid FROM (SELECT ctid, txn FROM triune.calls ORDER BY txn, n LIMIT 100) AS oldest
             WHERE NOT EXISTS (SELECT FROM triune.commits WHERE txn = oldest.txn OFFSET 0)))
         RETURNING *
-    )
-    INSERT INTO triune.rejected (txn, n, db, invalidates, args, reason) SELECT txn, n, db, invalidates, args,
-        'the transaction has no row in triune.commits; that row was deleted, or the trigger of triune.calls was disabled'
-    FROM orphans ON CONFLICT DO NOTHING;
-    RETURN FOUND;
+    LOOP
+        has_orphans := true;
+        INSERT INTO triune.rejected (txn, n, db, invalidates, args, reason)
+        VALUES (orphan.txn, orphan.n, orphan.db, orphan.invalidates, orphan.args, 'the transaction has no row in triune.commits; '
+            'that row was deleted, the trigger of triune.calls was disabled, or a session has set triune.has_calls. '
+            'If the call comes from a backup, it may have been applied before')
+        ON CONFLICT DO NOTHING;
+        -- As after any rejection, an invalidation still runs. It becomes a call of this transaction.
+        IF orphan.invalidates THEN
+            INSERT INTO triune.calls (db, draws_seq, invalidates, args) VALUES (orphan.db, false, true, orphan.args);
+            INSERT INTO triune.commits (txn) VALUES (triune.current_txn()) ON CONFLICT DO NOTHING;
+        END IF;
+    END LOOP;
+    RETURN has_orphans;
 END $$;
 
 -- Deletes the oldest part of the history beyond the limits, and looks after one table. Returns whether it has more to do.

@@ -76,7 +76,8 @@ BEGIN
             SELECT oid, 'FUNCTION ' || oid::regprocedure, proowner, proacl FROM pg_catalog.pg_proc
             WHERE pronamespace = 'triune'::regnamespace AND prosecdef
             UNION ALL
-            SELECT oid, 'TABLE ' || oid::regclass, relowner, relacl FROM pg_catalog.pg_class WHERE relnamespace = 'triune'::regnamespace
+            SELECT oid, 'TABLE ' || oid::regclass, relowner, relacl FROM pg_catalog.pg_class
+            WHERE relnamespace IN ('triune'::regnamespace, 'triune_tracks'::regnamespace)
             UNION ALL
             SELECT oid, 'SCHEMA ' || nspname, nspowner, nspacl FROM pg_catalog.pg_namespace WHERE nspname IN ('triune', 'triune_tracks')
         ) AS objects (id, object, owner, acl), aclexplode(acl)

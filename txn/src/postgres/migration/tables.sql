@@ -45,6 +45,21 @@ BEGIN
     RETURN NULL;
 END $$;
 
+-- If both triune.calls and triune.commits are emptied, nothing else would show that transactions are lost.
+CREATE OR REPLACE FUNCTION triune.report_emptied() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    waiting constant bigint := (SELECT count(*) FROM triune.commits);
+    message constant text := format('a TRUNCATE has removed %s transactions from triune.commits before Triune applied them', waiting);
+BEGIN
+    IF waiting > 0 THEN
+        -- The same statement may empty triune.rejected.
+        RAISE WARNING 'triune: %', message;
+        INSERT INTO triune.rejected (reason) VALUES (message);
+    END IF;
+    RETURN NULL;
+END $$;
+
 -- Tables ------------------------------------------------------------------------------------------------------------
 -- Their arrays are not compressed, so that pg_column_size is the true size. return_space explains vacuum_truncate.
 
@@ -75,6 +90,7 @@ IF installed IS NULL THEN
         applied_n    bigint                                              -- how far a large one was applied in parts
     ) WITH (vacuum_truncate = false);
     CREATE INDEX commits_seq ON triune.commits (seq, txn);
+    CREATE TRIGGER report_emptied BEFORE TRUNCATE ON triune.commits EXECUTE FUNCTION triune.report_emptied();
 
     -- At most one row. The index on `batch` finds its newest version at once, however many an old snapshot keeps.
     CREATE TABLE triune.state (
@@ -106,6 +122,7 @@ IF installed IS NULL THEN
         PRIMARY KEY (logged, settled)
     ) WITH (vacuum_truncate = false);
     ALTER TABLE triune.applied ALTER calls SET STORAGE EXTERNAL;
+    CREATE INDEX applied_from_batch ON triune.applied (from_batch, settled);
 
     -- What Triune could not apply. Repeat it with triune.retry, or delete it when you have dealt with it.
     -- A row without `args` is a *notice*, which says that calls are missing.

@@ -35,21 +35,22 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     -- The placeholders are 1 the database, 2 the key, 3 the key of OLD and 4 the key of NEW.
     -- No block with an EXCEPTION clause writes, so none takes a transaction id. Many of those would slow down the server.
+    -- The PERFORM only checks that the columns exist. OFFSET 0 keeps a key from being computed again for its length.
     for_statements constant text := $body$
         #variable_conflict use_column
         BEGIN
             BEGIN
-                PERFORM %2$s FROM changed_rows WHERE false;
+                PERFORM FROM changed_rows WHERE false AND %2$s IS NULL;
             EXCEPTION WHEN undefined_column THEN
                 PERFORM triune.warn_of_track(TG_RELID, SQLERRM);
                 RETURN NULL;
             END;
             IF TG_OP = 'UPDATE' THEN
                 INSERT INTO triune.calls (db, invalidates, args) SELECT %1$s, true, ARRAY['INVALIDATE', key]
-                FROM (SELECT %2$s FROM previous_rows UNION SELECT %2$s FROM changed_rows) AS keys (key) WHERE length(key) < 999000;
+                FROM (SELECT %2$s FROM previous_rows UNION SELECT %2$s FROM changed_rows OFFSET 0) AS keys (key) WHERE length(key) < 999000;
             ELSE
                 INSERT INTO triune.calls (db, invalidates, args) SELECT %1$s, true, ARRAY['INVALIDATE', key]
-                FROM (SELECT DISTINCT %2$s FROM changed_rows) AS keys (key) WHERE length(key) < 999000;
+                FROM (SELECT DISTINCT %2$s FROM changed_rows OFFSET 0) AS keys (key) WHERE length(key) < 999000;
             END IF;
             RETURN NULL;
         END $body$;
@@ -159,6 +160,8 @@ BEGIN
         RETURN 'the table has a parent; for a partition, track the partitioned table';
     ELSIF kind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = relation) THEN
         RETURN 'other tables inherit from the table';
+    ELSIF length(template) > 1000 THEN
+        RETURN 'the template has more than 1000 characters';
     END IF;
     RETURN (
         SELECT min(CASE

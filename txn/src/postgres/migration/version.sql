@@ -15,11 +15,13 @@
 -- What it creates, all in the schemas triune and triune_tracks, and owned by the role that runs it (the *owner*):
 --
 --   tables and views          hold                                                    who may read them
---   calls, commits            the calls that wait, and the order of their commits     the owner
---   state, applied            Triune's position, and the history for a restore        the owner
---   rejected, rejected_calls  what Triune could not apply                             the owner
+--   calls, commits            the calls that wait, and the order of their commits     the owner; source, through its functions
+--   state, applied            Triune's position, and the history for a restore        the owner; source, through its functions
+--   rejected, rejected_calls  what Triune could not apply                             the owner; source, through its functions
 --   pending                   the calls of the current transaction                    the permission pending
 --   tracked                   the tracked tables and their health                     the permissions track and source
+--   track_triggers            their triggers, from the catalog                        the permission track
+--   changed_rows, previous_rows  nothing; see the section on tracks                   the owner
 --
 --   SECURITY DEFINER functions                    reached through                     who may call them
 --   append_record                                 publish, publish_bytes              the permission publish
@@ -31,10 +33,10 @@
 --   read, prepare, settle, skip_missing, knock,   Triune's connection                 source
 --     invalidations, retry, maintain, backlog,
 --     list_rejections
---   draw_seq                                      the trigger of triune.calls         nobody
+--   draw_seq, report_emptied                      the triggers of calls and commits   nobody
 --   those in triune_tracks                        the triggers of tracked tables      nobody; track may attach them
 --
--- Each of those sets its search_path. All other functions run as their caller, and so give no access.
+-- Each of those sets its search_path. All other functions run as their caller.
 --
 -- What else it affects:
 --
@@ -42,8 +44,11 @@
 --   * Calls keep the settings triune.has_calls and triune.trace_context until the end of their transaction.
 --   * triune.track creates a trigger function, and triggers on the tracked table. Nothing else touches your tables.
 --   * Triune polls about 50 times a second. Its only DDL is in return_space, and it takes no lock that blocks the
---     application anywhere else. It suspends statement_timeout for triune.prepare, once after each start of the server.
---   * VACUUM FULL, CLUSTER, REINDEX and online rewrites such as pg_repack are safe on all these tables (see lock_tables).
+--     application anywhere else. It suspends statement_timeout for prepare, which runs once after each start of the
+--     server, and for retry and skip_missing, which an operator requests.
+--   * VACUUM FULL, CLUSTER, REINDEX and online rewrites such as pg_repack lose nothing (see lock_tables). But while they
+--     hold or wait for their lock on calls or commits, the application's calls and its writes to tracked tables wait too.
+--   * Leave EXECUTE for PUBLIC on the functions that run as their caller. A TRUNCATE of a tracked table needs it.
 --
 -- To remove it all, with the triggers of tracked tables, run DROP SCHEMA triune, triune_tracks CASCADE.
 --
@@ -52,11 +57,17 @@
 DO $migration$
 DECLARE
     installed   integer;
-    old_path    text := current_setting('search_path');
-    old_objects oid[] := ARRAY(SELECT objid FROM pg_catalog.pg_depend WHERE refobjid = to_regnamespace('triune'))
-        || ARRAY[to_regnamespace('triune'), to_regnamespace('triune_tracks')]::oid[];
+    old_path    pg_catalog.text := pg_catalog.current_setting('search_path');
+    old_objects pg_catalog.oid[];
 BEGIN
+-- Nothing that another role has created may run with the privileges of this one, or replace an object later.
 PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+IF EXISTS (SELECT FROM pg_namespace WHERE nspname IN ('triune', 'triune_tracks') AND pg_get_userbyid(nspowner) <> current_user) THEN
+    RAISE insufficient_privilege USING MESSAGE =
+        'triune: the schema triune or triune_tracks belongs to another role; if you trust that role, SET ROLE to it first';
+END IF;
+old_objects := ARRAY(SELECT objid FROM pg_depend WHERE refobjid IN (to_regnamespace('triune'), to_regnamespace('triune_tracks')))
+    || ARRAY[to_regnamespace('triune'), to_regnamespace('triune_tracks')]::oid[];
 
 -- Versions ----------------------------------------------------------------------------------------------------------
 
@@ -81,11 +92,6 @@ ELSIF installed < 5 THEN
     RAISE object_not_in_prerequisite_state USING MESSAGE = format(
         'triune: the database has version %s of the schema, from an earlier build, and was not changed; let that build '
         'apply what waits, run DROP SCHEMA IF EXISTS triune, triune_tracks CASCADE, and run this again', installed);
-ELSIF EXISTS (
-    -- The owner of a schema could replace what is in it.
-    SELECT FROM pg_namespace WHERE nspname IN ('triune', 'triune_tracks') AND NOT pg_has_role(nspowner, 'USAGE')
-) THEN
-    RAISE insufficient_privilege USING MESSAGE = 'triune: the schema triune or triune_tracks belongs to another role';
 END IF;
 
 CREATE SCHEMA IF NOT EXISTS triune;

@@ -2,7 +2,8 @@
 -- What users can see ------------------------------------------------------------------------------------------------
 
 -- The catalog ends each argument of a trigger with a zero byte. Returns the one at `place`, counted from 1.
-CREATE OR REPLACE FUNCTION triune.trigger_argument(arguments bytea, place integer) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.trigger_argument(arguments bytea, place integer) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     FOR skipped IN 2 .. place LOOP
         arguments := substr(arguments, position(decode('00', 'hex') IN arguments) + 1);
@@ -41,7 +42,7 @@ WITH tracks AS (
 )
 SELECT relation, name, invalidate, database, CASE WHEN failure IS NULL THEN 'ok' ELSE 'failing' END AS state, failure FROM checked;
 
-CREATE OR REPLACE FUNCTION triune.text_of(bytes bytea) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.text_of(bytes bytea) RETURNS text LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN convert_from(bytes, 'UTF8');
 EXCEPTION WHEN data_exception THEN
@@ -51,7 +52,7 @@ END $$;
 -- Returns a call as text. A record is MQ.PRODUCE, its topic, key and value, and then what triune.record_options gives.
 CREATE OR REPLACE FUNCTION triune.decode_call(
     call bytea[], OUT command text, OUT topic text, OUT key text, OUT value text, OUT headers jsonb, OUT args text[]
-) LANGUAGE plpgsql STABLE AS $$
+) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     place integer := 4;
 BEGIN

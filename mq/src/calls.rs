@@ -3,9 +3,12 @@
 
 use bytes::Bytes;
 
+use crate::names::retry_topic;
 use crate::wire::{
-    Api, FetchPartitionResponse, FetchRequest, FetchTopic, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic,
-    MetadataRequest, MetadataRequestTopic, PartitionProduceData, ProduceRequest, TopicProduceData, Writer,
+    AlterableConfig, Api, DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, FetchPartitionResponse,
+    FetchRequest, FetchTopic, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, ListOffsetsPartition,
+    ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic, PartitionProduceData, ProduceRequest,
+    TopicProduceData, Writer,
 };
 use crate::{Batch, CommittedFilter, RawRecord, Sequence};
 
@@ -79,6 +82,34 @@ pub fn committed_batches(fetched: FetchPartitionResponse, next_offset: &mut i64)
         }
     }
     batches
+}
+
+/// Changes settings of one topic or group, either all or none.
+pub fn alter_settings(resource_type: i8, name: &str, configs: Vec<AlterableConfig>) -> IncrementalAlterConfigsRequest {
+    let resources = vec![IncrementalAlterConfigsResource { resource_type, resource_name: name.into(), configs }];
+    IncrementalAlterConfigsRequest { resources, validate_only: false }
+}
+
+/// Deletes the records of a partition below `offset`.
+pub fn delete_records(topic: &str, partition_index: i32, offset: i64) -> DeleteRecordsRequest {
+    let partitions = vec![DeleteRecordsPartition { partition_index, offset }];
+    DeleteRecordsRequest { topics: vec![DeleteRecordsTopic { name: topic.into(), partitions }], timeout_ms: 10_000 }
+}
+
+/// Turns a dead letter back into its record, and returns the retry topic through which its share group gets it again.
+/// A record that is no dead letter or has no copy stays as it is, and the result is `None`.
+pub fn restore_dead_letter(letter: &mut RawRecord) -> Option<String> {
+    // The record may have had such headers too. Those of the letter come last.
+    let header = |name: &str| {
+        let (_, value) = letter.headers.iter().rfind(|(found, _)| found == name.as_bytes())?;
+        str::from_utf8(value.as_deref()?).ok()
+    };
+    let topic = retry_topic(header("__dlq.errors.topic")?, header("__dlq.errors.group")?);
+    if letter.key.is_none() && letter.value.is_none() {
+        return None;
+    }
+    letter.headers.retain(|(name, _)| !name.starts_with(b"__dlq.errors."));
+    Some(topic)
 }
 
 /// The timestamp with which [`list_offsets`] finds a partition's first offset.

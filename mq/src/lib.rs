@@ -55,8 +55,8 @@ pub use batch::marker::{CommittedFilter, Countback, OffsetCount};
 pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
 pub use client::{
-    Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, advertise_from_container, listen,
-    listen_advertising,
+    Client, Consumer, ConsumerGroup, Job, Message, Record, Sending, Sent, Topic, Worker, add, advertise_from_container,
+    listen, listen_advertising,
 };
 pub use error::BatchError;
 pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC};

@@ -23,19 +23,17 @@ use triune_mq::member::placement::FIRST_DATA_GROUP;
 use triune_mq::member::users::{Op, Permission, Principal, Role, User};
 use triune_mq::testing::wire::{AlterClientQuotasRequest, EndTxnRequest, QuotaAlteration, QuotaEntity, QuotaOp};
 use triune_mq::wire::{
-    AlterableConfig, Api, ConsumerGroupHeartbeatRequest, DescribeGroupsRequest, ErrorCode,
-    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, InitProducerIdRequest, PartitionProduceData,
-    ProduceRequest, RESOURCE_TOPIC, decode_response,
+    Api, ConsumerGroupHeartbeatRequest, DescribeGroupsRequest, ErrorCode, InitProducerIdRequest, PartitionProduceData,
+    ProduceRequest, decode_response,
 };
 use triune_mq::{
-    Batch, Client, Compression, Consumer, DecodeError, Error, ErrorKind, Job, RawRecord, Record, Sequence, Topic,
-    Worker, partition_for_key,
+    Batch, Client, Compression, Consumer, DELIVER_AT_HEADER, DecodeError, Error, ErrorKind, Job, RawRecord, Record,
+    Sequence, Topic, Worker, partition_for_key,
 };
 use triune_sim::cancel_at;
 
 /// Below the 45 s of a Kafka client's session, which must not apply to the typed client.
 const PATIENCE: Duration = Duration::from_secs(40);
-const RESOURCE_GROUP: i8 = 32;
 /// The value that ends a test's records.
 const LAST: u32 = u32::MAX;
 const DENIED: Option<ErrorKind> = Some(ErrorKind::PermissionDenied);
@@ -81,6 +79,14 @@ async fn start_with_port() -> (Cluster, Stock) {
 
 fn topic_at(cluster: &Cluster, member: usize) -> Topic<u32> {
     cluster.client(member).queue.topic("t")
+}
+
+async fn set_group(cluster: &Cluster, group: &str, key: &str, value: &str) {
+    cluster.client(0).queue.consumer_group(group).set(key, value).await.unwrap();
+}
+
+async fn peek_values(topic: &Topic<u32>) -> Vec<u32> {
+    topic.peek(100).await.unwrap().iter().map(|message| *message.value().unwrap()).collect()
 }
 
 async fn soon<F: Future>(future: F) -> F::Output {
@@ -187,14 +193,6 @@ impl Stock {
         let response = self.call(&DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() }).await;
         response.groups[0].members.iter().map(|member| member.member_id.clone()).collect()
     }
-
-    async fn configure(&mut self, resource_type: i8, resource: &str, name: &str, value: &str) {
-        let configs = vec![AlterableConfig { name: name.into(), value: Some(value.into()), ..Default::default() }];
-        let resources =
-            vec![IncrementalAlterConfigsResource { resource_type, resource_name: resource.into(), configs }];
-        let response = self.call(&IncrementalAlterConfigsRequest { resources, validate_only: false }).await;
-        assert_eq!(response.responses[0].error_code, ErrorCode::NONE);
-    }
 }
 
 #[tokio::test]
@@ -233,10 +231,10 @@ async fn records_keep_their_content_their_partition_and_their_order() {
 
 #[tokio::test]
 async fn a_bad_record_fails_alone() {
-    let (cluster, mut stock) = start_with_port().await;
+    let cluster = start(1).await;
     let topic = topic_at(&cluster, 0);
     topic.create(1).await.unwrap();
-    stock.configure(RESOURCE_TOPIC, "t", "cleanup.policy", "compact").await;
+    topic.set("cleanup.policy", "compact").await.unwrap();
     let sends = (0..8_u32).map(|value| match value {
         2 => topic.send(&value).key(value).header("too-large", vec![0_u8; 2 << 20]),
         // A compacted topic needs keys.
@@ -452,9 +450,9 @@ async fn dropped_futures_of_readers_lose_and_repeat_nothing() {
 
 #[tokio::test]
 async fn a_worker_acquires_only_the_jobs_that_it_is_asked_for() {
-    let (cluster, mut stock) = start_with_port().await;
+    let cluster = start(1).await;
     // No lock expires, so only a release can return a job.
-    stock.configure(RESOURCE_GROUP, "w", "share.record.lock.duration.ms", "3600000").await;
+    set_group(&cluster, "w", "share.record.lock.duration.ms", "3600000").await;
     let topic = topic_at(&cluster, 0);
     let mut busy = topic.worker("w").await.unwrap();
     topic.send(&0).await.unwrap();
@@ -536,14 +534,121 @@ async fn a_loop_that_restarts_after_each_error_keeps_its_job_through_an_outage()
 }
 
 #[tokio::test]
+async fn a_job_that_keeps_failing_is_kept_and_can_be_sent_again_to_its_group_alone() {
+    let cluster = start(1).await;
+    set_group(&cluster, "w", "share.heartbeat.interval.ms", "500").await;
+    let topic = topic_at(&cluster, 0);
+    let failed = topic.dead_letters("w");
+    assert_eq!(failed.redrive().await.unwrap(), 0);
+    // The job has nearly the largest size, and its dead letter is larger.
+    topic.send(&7).key("k").header("large", vec![0_u8; (1 << 20) - 100]).await.unwrap();
+    let mut worker = topic.worker("w").await.unwrap();
+    for deliveries in 1..=25 {
+        assert!(peek_values(&failed).await.is_empty());
+        let job = next_job(&mut worker).await;
+        assert_eq!(job.deliveries(), deliveries);
+        job.release().await.unwrap();
+    }
+    assert_eq!(peek_values(&failed).await, [7]);
+
+    // Neither does this skip the retry topic's records, nor does a second failure lead to another retry topic.
+    set_group(&cluster, "w", "share.auto.offset.reset", "latest").await;
+    for _ in 0..2 {
+        assert_eq!(failed.redrive().await.unwrap(), 1);
+        assert!(peek_values(&failed).await.is_empty());
+        let job = next_job(&mut worker).await;
+        assert_eq!((job.topic(), job.key(), job.deliveries()), ("t.retry.w", Some(&b"k"[..]), 1));
+        assert!(job.header("large").is_some() && job.header("__dlq.errors.group").is_none());
+        job.reject().await.unwrap();
+    }
+    assert_eq!(peek_values(&failed).await, [7]);
+    assert_eq!(kind(topic.redrive().await), INVALID);
+    assert_eq!(peek_values(&topic).await, [7]);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_job_whose_locks_all_expire_is_kept_and_a_letter_without_a_copy_stays() {
+    let cluster = start(1).await;
+    set_group(&cluster, "w", "share.delivery.count.limit", "2").await;
+    set_group(&cluster, "w", "share.record.lock.duration.ms", "1000").await;
+    set_group(&cluster, "w", "share.renew.acknowledge.enable", "false").await;
+    set_group(&cluster, "w", "errors.deadletterqueue.copy.record.enable", "false").await;
+    let topic = topic_at(&cluster, 0);
+    topic.send(&7).await.unwrap();
+    let mut worker = topic.worker("w").await.unwrap();
+    let failed = topic.dead_letters("w");
+    // As after a crash, the jobs are neither renewed nor released.
+    let mut held = Vec::new();
+    let hold = async {
+        loop {
+            held.push(next_job(&mut worker).await);
+        }
+    };
+    tokio::select! {
+        () = hold => {}
+        () = until(async || failed.peek(1).await.unwrap().len() == 1) => {}
+    }
+
+    assert_eq!(failed.redrive().await.unwrap(), 0);
+    let letters = failed.peek(9).await.unwrap();
+    assert_eq!(Vec::from_iter(letters.iter().map(|it| it.header("__dlq.errors.offset"))), [Some(&b"0"[..])]);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_shutdown_does_not_count_as_a_delivery() {
+    let mut cluster = start(1).await;
+    send_all(&topic_at(&cluster, 0), 0..1).await;
+    let held = next_job(&mut topic_at(&cluster, 0).worker("w").await.unwrap()).await;
+    cluster.restart(0).await.unwrap();
+
+    let mut worker = topic_at(&cluster, 0).worker("w").await.unwrap();
+    for deliveries in held.deliveries()..8 {
+        let job = next_job(&mut worker).await;
+        assert_eq!(job.deliveries(), deliveries);
+        job.release().await.unwrap();
+    }
+    // A program that stops drops its handlers first. This backoff is a minute long.
+    drop(next_job(&mut worker).await);
+    cluster.restart(0).await.unwrap();
+    assert_eq!(next_job(&mut topic_at(&cluster, 0).worker("w").await.unwrap()).await.deliveries(), 8);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn settings_are_checked_and_can_delay_a_job() {
+    let cluster = start(1).await;
+    let queue = cluster.client(0).queue;
+    let topic = topic_at(&cluster, 0);
+    topic.create(1).await.unwrap();
+    assert_eq!(kind(topic.set("retention", "1").await), INVALID);
+    assert_eq!(kind(topic.set("retention.ms", "soon").await), INVALID);
+    assert_eq!(kind(topic.set("triune.delay.target", "t").await), INVALID);
+    assert_eq!(kind(queue.consumer_group("w").set("retention.ms", "1").await), INVALID);
+    assert_eq!(kind(queue.consumer_group("w").set("share.delivery.count.limit", "1").await), INVALID);
+
+    let later = queue.topic::<u32>("later");
+    for _ in 0..2 {
+        later.set("triune.delay.target", "t").await.unwrap();
+    }
+    let now_ms = raw(0).timestamp_ms;
+    later.send(&1).header(DELIVER_AT_HEADER, (now_ms + 3_600_000).to_string()).await.unwrap();
+    later.send(&2).header(DELIVER_AT_HEADER, (now_ms + 100).to_string()).await.unwrap();
+    assert_eq!(*next_job(&mut topic.worker("w").await.unwrap()).await.value().unwrap(), 2);
+    assert_eq!(peek_values(&topic).await, [2]);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_held_job_keeps_its_lock_unless_renewals_are_forbidden() {
-    let (cluster, mut stock) = start_with_port().await;
+    let cluster = start(1).await;
     let topic = topic_at(&cluster, 0);
     topic.send(&0).await.unwrap();
     for group in ["renewed", "expiring"] {
-        stock.configure(RESOURCE_GROUP, group, "share.record.lock.duration.ms", "8000").await;
+        set_group(&cluster, group, "share.record.lock.duration.ms", "8000").await;
     }
-    stock.configure(RESOURCE_GROUP, "expiring", "share.renew.acknowledge.enable", "false").await;
+    set_group(&cluster, "expiring", "share.renew.acknowledge.enable", "false").await;
     let renewed = next_job(&mut topic.worker("renewed").await.unwrap()).await;
     let expired = next_job(&mut topic.worker("expiring").await.unwrap()).await;
 
@@ -581,7 +686,8 @@ async fn a_member_without_a_replica_uses_the_others() {
     let leader = topologies.iter().position(|it| it.borrow().led().contains(&FIRST_DATA_GROUP));
     tokio::join!(send_all(&topic, 10..20), cluster.crash(leader.unwrap_or((outsider + 1) % 4)));
     send_all(&topic, 20..21).await;
-    job.ack().await.unwrap();
+    job.reject().await.unwrap();
+    until(async || topic.dead_letters("w").redrive().await.unwrap() == 1).await;
     for value in 0..21_u32 {
         assert_eq!(*next_record(&mut consumer).await.value().unwrap(), value);
     }
@@ -606,7 +712,13 @@ async fn permissions_apply_as_on_the_port() {
     assert_eq!(kind(readable.consumer("other").await), DENIED);
     assert_eq!(kind(readable.worker("other").await), DENIED);
     next_record(&mut readable.consumer("c").await.unwrap()).await.commit().await.unwrap();
-    next_job(&mut readable.worker("w").await.unwrap()).await.ack().await.unwrap();
+    // A worker needs no permission on its dead letters, and gains none.
+    next_job(&mut readable.worker("w").await.unwrap()).await.reject().await.unwrap();
+    assert_eq!(peek_values(&queue.topic("dlq.w")).await, [0]);
+    assert_eq!(kind(readable.dead_letters("w").peek(1).await), DENIED);
+    assert_eq!(kind(readable.dead_letters("w").redrive().await), DENIED);
+    assert_eq!(kind(readable.set("retention.ms", "1").await), DENIED);
+    assert_eq!(kind(queue.as_user("anna").consumer_group("w").set("share.delivery.count.limit", "2").await), DENIED);
 
     let writable = queue.as_user("anna").topic::<u32>("own");
     writable.send(&3).await.unwrap();

@@ -74,7 +74,7 @@ pub use triune_member::host::{CountingAllocator, End, LocalCluster};
 pub use triune_member::store::{PlainStore, RowError, Rows};
 pub use triune_member::users::Account;
 pub use triune_member::{BoxError, DecodeError, Error, ErrorKind, codec};
-pub use triune_mq::{self as mq, Consumer, Job, Record, Topic, Worker};
+pub use triune_mq::{self as mq, Consumer, ConsumerGroup, Job, Record, Topic, Worker};
 
 /// What the binary needs. It is not a stable API.
 #[cfg(feature = "cli")]

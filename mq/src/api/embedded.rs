@@ -3,7 +3,7 @@
 //! Permissions, quotas, limits, the audit log and traces are the same as for any client. These are all the differences:
 //!
 //! 1. It never logs in, a slow member does not redirect it, and it gets no workaround for other clients.
-//! 2. Its share groups default to `earliest` and `read_committed`.
+//! 2. Its share groups have other defaults, among them a dead-letter topic, which the member creates when it is needed.
 //! 3. A ShareFetch for 0 records waits until one is available, so that an idle worker need not acquire one in advance.
 //! 4. A ShareFetch returns only the acquired records of a batch.
 //! 5. The locks of a share session outlast its connection.

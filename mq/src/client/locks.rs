@@ -5,6 +5,8 @@
 //!    is undone. A release would count towards the limit, and finally discard a job that the program never saw.
 //! 3. A job that the program drops is released after a backoff. Otherwise a loop that restarts after each error would
 //!    use up all deliveries of its jobs during a short outage.
+//! 4. A shutdown undoes the deliveries of all jobs. That includes those in their backoff, because a program that stops
+//!    usually drops its handlers first.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -173,7 +175,7 @@ impl Holder {
                 () = shutdown.stopping() => break,
             }
         }
-        // Jobs that are done must not be released with the others.
+        // Jobs that are done must not be returned with the others.
         inbox.close();
         while let Some(command) = inbox.recv().await {
             if matches!(command, Command::Acknowledge { .. }) {
@@ -181,7 +183,7 @@ impl Holder {
             }
         }
         self.undo_untaken(Duration::ZERO).await;
-        self.acknowledge_all(AcknowledgeType::Release).await;
+        self.acknowledge_all(AcknowledgeType::Undo).await;
     }
 
     async fn execute(&mut self, command: Command) {
@@ -263,11 +265,11 @@ impl Holder {
         }
     }
 
-    /// Renews or releases the locks, with one request for each partition.
+    /// Renews the locks or undoes their deliveries, with one request for each partition.
     async fn acknowledge_all(&mut self, kind: AcknowledgeType) {
         let mut by_partition = BTreeMap::<i32, Vec<&mut Held>>::new();
         for held in self.held.values_mut() {
-            if held.is_renewable || kind == AcknowledgeType::Release {
+            if held.is_renewable || kind == AcknowledgeType::Undo {
                 by_partition.entry(held.partition).or_default().push(held);
             }
         }
@@ -292,5 +294,5 @@ fn is_conflict(result: Result<(), Error>) -> bool {
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The stream has at least this long to take a job, unless locks are very short.
 const UNTAKEN_MIN: Duration = Duration::from_secs(5);
-/// A partition's deliveries can be only so far ahead of its oldest unfinished job, so a long backoff would stall them.
-const BACKOFF_MAX: Duration = Duration::from_secs(16);
+/// Bounds how long a job waits after an outage has ended.
+const BACKOFF_MAX: Duration = Duration::from_secs(60);

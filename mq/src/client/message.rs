@@ -77,7 +77,8 @@ impl<T> Message<T> {
         self.raw.offset
     }
 
-    /// Returns the name of the consumer group or the share group that has received the record.
+    /// Returns the name of the consumer group or the share group that has received the record. It is empty for the
+    /// result of [`Topic::peek`](crate::Topic::peek).
     pub fn group(&self) -> &str {
         &self.subscription.group
     }

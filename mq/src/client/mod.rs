@@ -15,6 +15,7 @@ mod assignment;
 mod claim;
 mod consumer;
 mod context;
+mod dead_letters;
 mod errors;
 mod fetcher;
 mod locks;
@@ -22,6 +23,7 @@ mod membership;
 mod message;
 mod offers;
 mod producer;
+mod settings;
 mod share_session;
 mod topic;
 mod worker;
@@ -39,6 +41,7 @@ use self::context::Context;
 pub use self::message::Message;
 use self::producer::Producers;
 pub use self::producer::Sent;
+pub use self::settings::ConsumerGroup;
 pub use self::topic::{Sending, Topic};
 pub use self::worker::{Job, Worker};
 use crate::api::Endpoint;
@@ -114,6 +117,11 @@ impl Client {
     /// Returns a handle to a topic whose values are `T`s in JSON. It makes no request, and the topic need not exist.
     pub fn topic<T>(&self, name: &str) -> Topic<T> {
         Topic::new(self.clone(), name.into())
+    }
+
+    /// Returns a handle to the settings of a consumer group or a share group. It makes no request.
+    pub fn consumer_group(&self, name: &str) -> ConsumerGroup {
+        ConsumerGroup { client: self.clone(), name: name.into() }
     }
 
     /// Returns a client with the permissions and quotas of this user, instead of those of `root`. As on a port,

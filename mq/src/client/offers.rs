@@ -20,6 +20,7 @@ use super::locks::{Locks, Offer, Outcome};
 use super::membership::{GroupKind, Membership};
 use super::share_session::{Shard, ShareSession};
 use crate::TopicDescription;
+use crate::names::retry_topic;
 
 type Output = mpsc::Sender<Result<Offer, Error>>;
 
@@ -29,6 +30,14 @@ struct Scout {
     output: Output,
     /// Whether the last offer yielded no job.
     was_empty: bool,
+}
+
+/// The scouts of one topic.
+#[derive(Default)]
+struct Scouts {
+    /// The topic's id and its number of partitions.
+    scouted: Option<([u8; 16], i32)>,
+    tasks: Vec<ScopedTask>,
 }
 
 type Receiver = mpsc::Receiver<Result<Offer, Error>>;
@@ -52,20 +61,22 @@ async fn join(subscription: Arc<Subscription>) -> Result<Receiver, Error> {
     Ok(offers)
 }
 
-/// Sends heartbeats, and replaces the scouts when the topic is created or grows. Every member gets all partitions.
+/// Sends heartbeats, and follows the topic and its retry topic. Every member gets all partitions.
 async fn follow_topic(mut membership: Membership, output: &Output) {
-    let mut scouted = None;
-    let mut scouts = Vec::new();
+    let subscription = Arc::clone(&membership.identity.subscription);
+    let retries = Arc::new(Subscription {
+        context: Arc::clone(&subscription.context),
+        topic: retry_topic(&subscription.topic, &subscription.group).into(),
+        group: subscription.group.clone(),
+    });
+    let mut scouts = Scouts::default();
+    let mut retry_scouts = Scouts::default();
     loop {
-        let current = membership.topic.as_ref().map(|topic| (topic.id, topic.partitions));
-        if current != scouted {
-            scouted = current;
-            scouts.clear();
-            if let Some(topic) = &membership.topic {
-                for shard in shards(&membership.identity.subscription, topic) {
-                    scouts.push(Scout::spawn(&Arc::new(shard), output.clone()));
-                }
-            }
+        scouts.follow(&subscription, membership.topic.as_ref(), output);
+        // The heartbeats do not name the retry topic, so a worker needs no permission on it until it exists.
+        if retries.topic != subscription.topic {
+            let topic = retries.context.endpoint.describe(&retries.topic).await;
+            retry_scouts.follow(&retries, topic.as_ref(), output);
         }
         membership.heartbeat_due().await;
         if let Err(error) = membership.heartbeat(Vec::new()).await
@@ -84,6 +95,21 @@ fn shards(subscription: &Arc<Subscription>, topic: &TopicDescription) -> Vec<Sha
     let topic_id = u128::from_be_bytes(topic.id);
     let shard = |(group, partitions)| Shard { subscription: Arc::clone(subscription), topic_id, group, partitions };
     by_group.into_iter().map(shard).collect()
+}
+
+impl Scouts {
+    /// Replaces the scouts when the topic is created, grows or is deleted.
+    fn follow(&mut self, subscription: &Arc<Subscription>, topic: Option<&TopicDescription>, output: &Output) {
+        let current = topic.map(|topic| (topic.id, topic.partitions));
+        if current == self.scouted {
+            return;
+        }
+        self.scouted = current;
+        self.tasks.clear();
+        for shard in topic.into_iter().flat_map(|topic| shards(subscription, topic)) {
+            self.tasks.push(Scout::spawn(&Arc::new(shard), output.clone()));
+        }
+    }
 }
 
 impl Scout {

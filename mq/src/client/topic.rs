@@ -13,13 +13,15 @@ use triune_listener::RequestKind;
 use triune_member::codec::{Codec, Json};
 use triune_member::{BoxError, Error, ErrorKind};
 
-use super::Client;
 use super::consumer::Consumer;
 use super::context::Subscription;
 use super::errors::{check, only};
+use super::message::Message;
 use super::producer::Sent;
 use super::worker::Worker;
-use crate::wire::{CreatableTopic, CreateTopicsRequest, ErrorCode};
+use super::{Client, dead_letters, settings};
+use crate::names::dead_letter_topic;
+use crate::wire::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, ErrorCode};
 use crate::{QueueError, RawRecord, TOPIC_PARTITIONS_MAX};
 
 /// A topic whose values are `T`s in the encoding `C`. It is cheap to create and to clone.
@@ -79,6 +81,64 @@ impl<T, C> Topic<T, C> {
         create(&self.client, &self.name, i32::try_from(partitions).unwrap_or(i32::MAX)).await
     }
 
+    /// Changes one setting, as in `set("retention.ms", "86400000")`. Every member can call it at each start. The book's
+    /// reference of the queue lists the settings.
+    ///
+    /// A topic that does not exist is created with the setting, and with `mq.partitions_default` partitions. That is how
+    /// to make a delay topic, whose target is fixed at its creation:
+    ///
+    /// ```no_run
+    /// # async fn example(queue: triune_mq::Client, due_unix_ms: u64) -> Result<(), triune_mq::Error> {
+    /// queue.topic::<u64>("reminders").create(1).await?;
+    /// let later = queue.topic::<u64>("reminders-later");
+    /// later.set("triune.delay.target", "reminders").await?;
+    /// later.send(&7).header(triune_mq::DELIVER_AT_HEADER, due_unix_ms.to_string()).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if the setting is unknown, the value is out of range, or it cannot be changed any
+    /// more. A retry is always safe.
+    pub async fn set(&self, key: &str, value: &str) -> Result<(), Error> {
+        let config = CreatableTopicConfig { name: key.into(), value: Some(value.into()) };
+        settings::set_for_topic(&self.client, &self.name, &config).await
+    }
+
+    /// Returns the topic `dlq.GROUP`, in which the workers of a share group keep their failed jobs by default. It
+    /// exists once a job has failed, and has no retention.
+    ///
+    /// ```no_run
+    /// # async fn example(mails: triune_mq::Topic<String>) -> Result<(), triune_mq::Error> {
+    /// let failed = mails.dead_letters("mailer");
+    /// for letter in failed.peek(100).await? {
+    ///     println!("could not send {}", letter.value()?);
+    /// }
+    /// failed.redrive().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// If the share group works on several topics, it has the failed jobs of all. The header `__dlq.errors.topic` tells
+    /// them apart.
+    #[must_use]
+    pub fn dead_letters(&self, group: &str) -> Self {
+        Self::new(self.client.clone(), dead_letter_topic(group).into())
+    }
+
+    /// Sends the jobs in this dead-letter topic back to the share groups in which they have failed, and deletes them
+    /// here. Returns their number. Other groups do not get them again.
+    ///
+    /// They go to the topic `TOPIC.retry.GROUP`, which workers read too, and their deliveries are counted from 1. A
+    /// letter without a copy of its job stays here.
+    ///
+    /// # Errors
+    /// [`Invalid`](ErrorKind::Invalid) if this is not a dead-letter topic. After any error, call it again.
+    ///
+    /// # Cancel safety
+    /// No job is lost. If the call fails, is dropped or runs twice at a time, some may be sent twice.
+    pub async fn redrive(&self) -> Result<u64, Error> {
+        dead_letters::redrive(&self.client, &self.name).await
+    }
+
     fn subscription(&self, group: &str) -> Arc<Subscription> {
         let context = Arc::clone(&self.client.context);
         Arc::new(Subscription { context, topic: Arc::clone(&self.name), group: group.into() })
@@ -102,6 +162,18 @@ impl<T, C: Codec<T>> Topic<T, C> {
         Sending::new(&self.client, &self.name, C::encode(value))
     }
 
+    /// Returns at most `count_max` of the oldest committed records, partition by partition. It joins no group and
+    /// changes nothing. A topic that does not exist has none.
+    ///
+    /// # Errors
+    /// [`PermissionDenied`](ErrorKind::PermissionDenied) if the user may not read the topic. A retry is always safe.
+    pub async fn peek(&self, count_max: usize) -> Result<Vec<Message<T>>, Error> {
+        let records = dead_letters::peek(&self.client, &self.name, count_max).await?;
+        let subscription = self.subscription("");
+        let to_message = |(partition, raw)| Message::new(Arc::clone(&subscription), partition, raw, C::decode);
+        Ok(records.into_iter().map(to_message).collect())
+    }
+
     /// Joins a consumer group, whose members divide the partitions among them. Kafka clients can be members too.
     ///
     /// A new group starts at the earliest record. The topic need not exist yet.
@@ -114,8 +186,9 @@ impl<T, C: Codec<T>> Topic<T, C> {
 
     /// Joins a share group, whose members take single records as jobs.
     ///
-    /// A new group starts at the earliest record and skips aborted transactions, unless it sets
-    /// `share.auto.offset.reset` or `share.isolation.level`. The topic need not exist yet.
+    /// Unless its [settings](crate::ConsumerGroup::set) say otherwise, the group starts at the earliest record, skips
+    /// aborted transactions, and keeps the jobs that fail as [dead letters](Self::dead_letters). The topic need not
+    /// exist yet.
     ///
     /// # Errors
     /// [`Invalid`](ErrorKind::Invalid) if a name is not valid, or `group` is a consumer group.
@@ -155,12 +228,14 @@ impl Sending {
     }
 
     fn new(client: &Client, topic: &Arc<str>, value: Result<Bytes, BoxError>) -> Self {
-        Self(match value {
-            Ok(value) => {
-                State::Unsent { client: client.clone(), topic: Arc::clone(topic), record: RawRecord::new(value) }
-            }
-            Err(cause) => State::Started(Box::pin(std::future::ready(Err(Error::encode(cause))))),
-        })
+        match value {
+            Ok(value) => Self::of_record(client, topic, RawRecord::new(value)),
+            Err(cause) => Self(State::Started(Box::pin(std::future::ready(Err(Error::encode(cause)))))),
+        }
+    }
+
+    pub(super) fn of_record(client: &Client, topic: &Arc<str>, record: RawRecord) -> Self {
+        Self(State::Unsent { client: client.clone(), topic: Arc::clone(topic), record })
     }
 }
 

@@ -23,7 +23,8 @@ use crate::share::AcknowledgeType;
 /// several concurrently, take several. Each costs two writes; for more throughput, use a [`Consumer`](crate::Consumer).
 ///
 /// Delivery is at least once. By default, the jobs of a crashed worker return after 30 s, and a job is
-/// [rejected](Job::reject) when its fifth delivery fails. A member that shuts down releases the jobs of its workers.
+/// [rejected](Job::reject) when its 25th delivery fails. A member that shuts down returns the jobs of its workers, which
+/// does not count as a delivery.
 pub struct Worker<T> {
     offers: mpsc::Receiver<Result<Offer, Error>>,
     acquiring: Option<oneshot::Receiver<Acquired>>,
@@ -33,7 +34,7 @@ pub struct Worker<T> {
 /// A record that a [`Worker`] has acquired. Its lock is renewed as long as it exists, also without its worker.
 ///
 /// Dropping it, as `?` or a panic does, [releases](Self::release) it after a backoff: 1 s after its first delivery,
-/// then 4, 9 and at most 16 s. So its five deliveries outlast an outage of 30 s.
+/// then 4, 9, 16 and so on, up to 60 s. So its 25 deliveries outlast an outage of 19 minutes.
 #[must_use = "a job that is dropped is delivered again; call `ack` when it is done"]
 pub struct Job<T> {
     message: Message<T>,
@@ -114,7 +115,8 @@ impl<T> Job<T> {
         self.lock.acknowledge(AcknowledgeType::Release)
     }
 
-    /// Gives the job up permanently. It goes to the share group's dead-letter topic, if one is configured.
+    /// Gives the job up. It moves to the [dead letters](crate::Topic::dead_letters), and stays there until you
+    /// [redrive](crate::Topic::redrive) them.
     ///
     /// # Errors
     /// As [`Self::ack`].

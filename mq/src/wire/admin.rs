@@ -101,33 +101,33 @@ messages! {
     }
 }
 
-broker_messages! {
-    struct DeleteRecordsRequest {
+messages! {
+    pub struct DeleteRecordsRequest {
         topics: Vec<DeleteRecordsTopic>,
         timeout_ms: i32,
     }
 
-    struct DeleteRecordsTopic {
+    pub struct DeleteRecordsTopic {
         name: String,
         partitions: Vec<DeleteRecordsPartition>,
     }
 
-    struct DeleteRecordsPartition {
+    pub struct DeleteRecordsPartition {
         partition_index: i32,
         offset: i64,
     }
 
-    struct DeleteRecordsResponse {
+    pub struct DeleteRecordsResponse {
         throttle_time_ms: i32,
         topics: Vec<DeleteRecordsTopicResult>,
     }
 
-    struct DeleteRecordsTopicResult {
+    pub struct DeleteRecordsTopicResult {
         name: String,
         partitions: Vec<DeleteRecordsPartitionResult>,
     }
 
-    struct DeleteRecordsPartitionResult {
+    pub struct DeleteRecordsPartitionResult {
         partition_index: i32,
         low_watermark: i64,
         error_code: ErrorCode,

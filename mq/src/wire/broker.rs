@@ -2,10 +2,9 @@
 
 pub use super::acls::*;
 pub use super::admin::{
-    AlterConfigsRequest, AlterConfigsResource, DeleteRecordsPartition, DeleteRecordsPartitionResult,
-    DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic, DeleteRecordsTopicResult, EpochEndOffset,
-    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
-    OffsetForLeaderTopicResult, RESOURCE_BROKER, RESOURCE_GROUP,
+    AlterConfigsRequest, AlterConfigsResource, EpochEndOffset, OffsetForLeaderEpochRequest,
+    OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic, OffsetForLeaderTopicResult,
+    RESOURCE_BROKER,
 };
 pub use super::api::{Request, RequestHeader};
 pub use super::cluster::{FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator};
@@ -19,12 +18,10 @@ pub use super::sasl::{
     DescribeUserScramCredentialsResult, ScramCredentialDeletion, ScramCredentialUpsertion, UserName,
 };
 pub use super::shares::{
-    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
-    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, LeaderIdAndEpoch, NodeEndpoint,
+    DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic, LeaderIdAndEpoch, NodeEndpoint,
     ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition, ShareAcknowledgedTopic,
-    ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition, ShareFetchedTopic, ShareOffsetsGroup,
-    ShareOffsetsOfGroup, SharePartition, ShareStart, ShareStartsTopic, ShareTopic, ShareTopicName,
+    ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition, ShareFetchedTopic, SharePartition, ShareTopic,
+    ShareTopicName,
 };
 pub use super::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,

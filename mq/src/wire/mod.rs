@@ -50,7 +50,9 @@ pub(crate) use admin::*;
 pub use admin::{
     AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatePartitionsAssignment,
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
-    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, RESOURCE_TOPIC,
+    DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
+    DeleteRecordsTopic, DeleteRecordsTopicResult, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource,
+    RESOURCE_GROUP, RESOURCE_TOPIC,
 };
 pub use api::{Api, ApiKey, decode_response};
 pub(crate) use api::{Request, RequestHeader};
@@ -95,8 +97,11 @@ pub(crate) use sasl::*;
 pub use sasl::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse};
 pub(crate) use shares::*;
 pub use shares::{
-    AcknowledgementBatch, AcquiredRecords, DescribedShareGroup, DescribedShareMember, ShareGroupDescribeRequest,
-    ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareOffsetsPartition, ShareOffsetsTopic,
+    AcknowledgementBatch, AcquiredRecords, AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+    AlteredSharePartition, AlteredShareTopic, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
+    DescribedShareGroup, DescribedShareMember, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+    ShareGroupHeartbeatRequest, ShareOffsetsGroup, ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
+    ShareStart, ShareStartsTopic,
 };
 pub(crate) use transactions::*;
 pub use transactions::{DescribedTransaction, ListedTransaction, PartitionProducers, ProducerState, TopicProducers};

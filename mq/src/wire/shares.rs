@@ -175,63 +175,65 @@ messages! {
     }
 }
 
-broker_messages! {
-    struct DescribeShareGroupOffsetsRequest {
+messages! {
+    pub struct DescribeShareGroupOffsetsRequest {
         groups: Vec<ShareOffsetsOfGroup>,
     }
 
-    struct ShareOffsetsOfGroup {
+    pub struct ShareOffsetsOfGroup {
         group_id: String,
         /// Null selects all topics.
         topics: Option<Vec<TopicPartitions>>,
     }
 
-    struct DescribeShareGroupOffsetsResponse {
+    pub struct DescribeShareGroupOffsetsResponse {
         throttle_time_ms: i32,
         groups: Vec<ShareOffsetsGroup>,
     }
 
-    struct ShareOffsetsGroup {
+    pub struct ShareOffsetsGroup {
         group_id: String,
         topics: Vec<ShareOffsetsTopic>,
         error_code: ErrorCode,
         error_message: Option<String>,
     }
 
-    struct AlterShareGroupOffsetsRequest {
+    pub struct AlterShareGroupOffsetsRequest {
         group_id: String,
         topics: Vec<ShareStartsTopic>,
     }
 
-    struct ShareStartsTopic {
+    pub struct ShareStartsTopic {
         topic_name: String,
         partitions: Vec<ShareStart>,
     }
 
-    struct ShareStart {
+    pub struct ShareStart {
         partition_index: i32,
         start_offset: i64,
     }
 
-    struct AlterShareGroupOffsetsResponse {
+    pub struct AlterShareGroupOffsetsResponse {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
         responses: Vec<AlteredShareTopic>,
     }
 
-    struct AlteredShareTopic {
+    pub struct AlteredShareTopic {
         topic_name: String,
         topic_id: u128,
         partitions: Vec<AlteredSharePartition>,
     }
 
-    struct AlteredSharePartition {
+    pub struct AlteredSharePartition {
         partition_index: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
     }
+}
 
+broker_messages! {
     struct DeleteShareGroupOffsetsRequest {
         group_id: String,
         topics: Vec<ShareTopicName>,

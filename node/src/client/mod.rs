@@ -17,7 +17,7 @@ use triune_kv::{Kv, KvStream, Leader, Lock};
 use triune_listener::Listeners;
 use triune_member::store::PlainStore;
 use triune_member::{Error, StoreList};
-use triune_mq::{Record, Topic};
+use triune_mq::{ConsumerGroup, Record, Topic};
 
 use self::connection::Connection;
 pub use self::guards::FailedGuard;
@@ -62,6 +62,11 @@ impl Client {
     /// Returns a topic of the queue, to send and to receive records.
     pub fn topic<T>(&self, name: &str) -> Topic<T> {
         self.mq.topic(name)
+    }
+
+    /// Returns a handle to the settings of a consumer group or a share group.
+    pub fn consumer_group(&self, name: &str) -> ConsumerGroup {
+        self.mq.consumer_group(name)
     }
 
     /// Returns a store of your own. If the node was started without it, each use of the handle fails with

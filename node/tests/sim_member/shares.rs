@@ -331,7 +331,7 @@ impl ShareClients {
     }
 
     fn polled(&mut self, partition: i32, availability: Availability) -> Result<Step, String> {
-        let Availability { unstarted, exhausted, idle, next_expiry_ms, plan } = availability;
+        let Availability { unstarted, exhausted, idle, next_expiry_ms, plan, .. } = availability;
         if !unstarted.is_empty() {
             return Ok(Step::Start);
         }

@@ -19,6 +19,7 @@ use crate::api::permissions::{AclOperation, Permissions};
 use crate::api::session::ConnectionId;
 use crate::api::topic_ids::topics_by_id;
 use crate::api::{LEADER_WAIT_MAX, embedded};
+use crate::names::dead_letter_topic;
 use crate::share::{
     Ack, Acknowledge, AcknowledgeType, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply,
 };
@@ -28,7 +29,7 @@ use crate::wire::{
     AcknowledgementBatch, ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition,
     ShareAcknowledgedTopic, ShareTopic,
 };
-use crate::{QueueError, TopicDescription};
+use crate::{BATCH_BYTES_DEFAULT, NewTopic, QueueError, Setting, Settings, TopicDescription};
 
 /// Whether a consumer's session continues after its acknowledgements. Closing a session releases its remaining locks.
 #[derive(Clone, Copy, PartialEq)]
@@ -144,6 +145,20 @@ impl ShareHandler {
         self.apply_acks(consumer, group, without_acks(partitions), SessionState::Open).await;
     }
 
+    /// Creates the default dead-letter topic of a typed worker, unless it exists. That needs no permission, because the
+    /// name follows from the share group's. After a failure the records keep waiting, and the next one tries again.
+    pub(super) async fn create_dead_letter_topic(&self, group_id: &str, rules: &Rules) {
+        let name = &rules.dead_letter_topic;
+        if !embedded::is_caller() || *name != dead_letter_topic(group_id) {
+            return;
+        }
+        let found = self.router.read_local(requests::describe_topics(vec![name.clone()])).await;
+        if found.is_ok_and(|topics| topics.iter().all(Result::is_err)) {
+            let topic = NewTopic { settings: dead_letter_settings(), ..NewTopic::new(name, 1) };
+            _ = self.router.write(requests::create_topics(vec![topic])).await;
+        }
+    }
+
     async fn try_share_acknowledge(
         &self,
         permissions: &Permissions,
@@ -209,6 +224,7 @@ impl ShareHandler {
         };
 
         let group_id = consumer.name.0.clone();
+        self.create_dead_letter_topic(&group_id, &rules).await;
         let holder = consumer.holder;
         let ends_session = session == SessionState::Ended;
         // All entries for these acknowledgements have these fields in common.
@@ -294,6 +310,17 @@ impl ShareHandler {
             Err(error) => all_rejected(count, &error, Kind::Produce),
         }
     }
+}
+
+/// Returns settings that keep each dead letter with its copy, whatever the defaults of the brokers are.
+fn dead_letter_settings() -> Settings {
+    let values = [
+        (Setting::TakesDeadLetters, "true"),
+        (Setting::CleanupPolicy, "delete"),
+        // A letter is larger than its record.
+        (Setting::MaxMessageBytes, &(2 * BATCH_BYTES_DEFAULT).to_string()),
+    ];
+    Settings::default().with(&values.map(|(setting, text)| setting.set(text).expect("the value is valid")))
 }
 
 /// Checks the two ids of a request, and the permission on its share group.

@@ -26,6 +26,7 @@ use crate::api::permissions::Permissions;
 use crate::api::produce::DECODERS;
 use crate::api::session::Session;
 use crate::api::{LEADER_WAIT_MAX, embedded};
+use crate::names::retry_topic;
 use crate::share::{Acquire, Availability, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
 use crate::store::requests;
 use crate::tasks::reads::{blocking, finish};
@@ -33,7 +34,7 @@ use crate::wire::{
     AcquiredRecords, ErrorCode, Records, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition,
     ShareFetchedTopic,
 };
-use crate::{Batch, Fetch, OffsetQuery};
+use crate::{Batch, Fetch, OffsetQuery, OffsetTarget};
 
 /// The partitions of a response, and the memory reserved for them.
 #[derive(Default)]
@@ -232,6 +233,10 @@ impl ShareHandler {
         // records.
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut availability = self.availability(group, &poll).await?;
+        // The topic is missing if each delivery has ended with a crash. The next round then archives the records.
+        if availability.awaits_dead_letter_topic {
+            self.create_dead_letter_topic(&poll.group_id, &poll.rules).await;
+        }
         let archives = !availability.exhausted.is_empty() && !search.has_archived.contains(&group);
         if archives || !availability.unstarted.is_empty() {
             if let Err(code) = self.start_partitions(search, group, &availability.unstarted).await {
@@ -287,7 +292,12 @@ impl ShareHandler {
 
         let mut starts = BTreeMap::new();
         let target = settings.first_record(self.member_client.clock.now().wall_time_ms());
-        let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
+        let query = |&(topic_id, partition): &Partition| {
+            let topic = search.topics.name(topic_id);
+            // A retry topic has records before the share group finds it, and all of them are meant for this group.
+            let target = if retry_topic(topic, &group_id) == topic { OffsetTarget::Earliest } else { target };
+            OffsetQuery { topic: topic.into(), partition, target }
+        };
         let found =
             find_offsets(&self.router, group, partitions.iter().map(query).collect(), IsolationLevel::ReadUncommitted)
                 .await;

@@ -69,7 +69,7 @@ pub(super) async fn share_settings(
     let call = requests::share_settings(id.into()).with_consistency(consistency);
     let (mut settings, exists) = router.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await?;
     if embedded::is_caller() {
-        settings.use_worker_defaults();
+        settings.use_worker_defaults(id);
     }
     Ok((settings, exists))
 }

@@ -27,8 +27,17 @@ struct Acknowledger<'a> {
     rest: Remainder,
     /// Whether the dead-letter topic has rejected a record.
     is_rejected: bool,
+    /// The records that have failed permanently in this entry.
+    failed: Tally,
     /// How many more dead letters the entry may append.
     letters_left: &'a mut usize,
+}
+
+/// Records of one partition, for a line in the log.
+#[derive(Default)]
+struct Tally {
+    count: u64,
+    first_offset: i64,
 }
 
 impl Queue {
@@ -64,9 +73,17 @@ impl Queue {
     ) -> Result<Remainder, ErrorCode> {
         let place = self.local_partition(partition_acks.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
         let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
-        let rest = Remainder::default();
-        let mut acknowledger =
-            Acknowledger { op, partition_acks, now_ms, place, window, rest, is_rejected: false, letters_left };
+        let mut acknowledger = Acknowledger {
+            op,
+            partition_acks,
+            now_ms,
+            place,
+            window,
+            rest: Remainder::default(),
+            is_rejected: false,
+            failed: Tally::default(),
+            letters_left,
+        };
         if partition_acks.acks.is_empty() {
             acknowledger.archive_exhausted(self);
         } else {
@@ -76,6 +93,12 @@ impl Queue {
             }
         }
 
+        if op.rules.dead_letter_topic.is_empty() {
+            acknowledger.window.discarded += acknowledger.failed.count;
+            acknowledger.failed.log(&op.group_id, &acknowledger.place, DISCARDED);
+        } else {
+            acknowledger.failed.log(&op.group_id, &acknowledger.place, MOVED);
+        }
         self.shares.put_window(&op.group_id, acknowledger.place.name, acknowledger.window);
         if acknowledger.is_rejected { Err(ErrorCode::INVALID_CONFIG) } else { Ok(acknowledger.rest) }
     }
@@ -89,6 +112,7 @@ impl Queue {
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
         let mut limit = window.limit(&op.rules, has_capacity);
+        let mut deleted = Tally::default();
         for requested in &acquisition.ranges {
             // Another consumer may have acquired some of the records since the proposer saw them.
             let spans = window.spans(requested.offsets.start..requested.offsets.end.min(place.offsets.end));
@@ -102,6 +126,11 @@ impl Queue {
                     if has_capacity {
                         limit += offsets.end - offsets.start;
                     }
+                    if offsets.start < place.offsets.start {
+                        let gaps = self.gaps(&place.name.topic, place.name.index);
+                        let count = gaps.count_outside(offsets.start..offsets.end.min(place.offsets.start));
+                        deleted.add(offsets.start, count);
+                    }
                     window.set(offsets, Span::DONE);
                     continue;
                 }
@@ -112,6 +141,8 @@ impl Queue {
                 acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
             }
         }
+        window.discarded += deleted.count;
+        deleted.log(&op.group_id, &place, DELETED);
         self.shares.put_window(&op.group_id, place.name, window);
         acquired
     }
@@ -200,6 +231,7 @@ impl Acknowledger<'_> {
     fn fail(&mut self, queue: &mut Queue, offsets: Range<i64>, span: Span, cause: &'static str) -> Vec<Range<i64>> {
         let rules = &self.op.rules;
         if rules.dead_letter_topic.is_empty() {
+            self.failed.add(offsets.start, offsets.end - offsets.start);
             self.window.set(offsets, Span::DONE);
             return Vec::new();
         }
@@ -217,6 +249,7 @@ impl Acknowledger<'_> {
                 let own_index = self.place.name.index;
                 let posted = queue.append_dead_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if posted.is_ok() {
+                    self.failed.add(offset, 1);
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
                 }
@@ -244,6 +277,28 @@ impl Acknowledger<'_> {
     }
 }
 
+impl Tally {
+    const fn add(&mut self, offset: i64, count: i64) {
+        if self.count == 0 {
+            self.first_offset = offset;
+        }
+        self.count += count.unsigned_abs();
+    }
+
+    fn log(&self, share_group: &str, place: &LocalPartition, message: &str) {
+        if self.count > 0 {
+            tracing::warn!(
+                share_group,
+                topic = place.name.topic,
+                partition = place.name.index,
+                first_offset = self.first_offset,
+                records = self.count,
+                "{message}"
+            );
+        }
+    }
+}
+
 /// Adds an offset to ascending ranges.
 fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
     match ranges.last_mut().filter(|last| last.end == offset) {
@@ -257,3 +312,6 @@ fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
 pub(super) const DEAD_LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
 const REJECTED: &str = "Offset rejected by client.";
 const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";
+const DISCARDED: &str = "discarded records that failed; to keep such records, give the share group a dead-letter topic";
+const MOVED: &str = "moved records that failed to the share group's dead-letter topic";
+const DELETED: &str = "records were deleted before the share group had processed them; check the topic's retention";

@@ -51,6 +51,8 @@ pub struct Availability {
     /// The partitions with records whose last delivery attempt has timed out. They need an
     /// [`Op::Acknowledge`](super::Op::Acknowledge) without acknowledgements.
     pub exhausted: Vec<Partition>,
+    /// Whether such records are omitted from `exhausted`, because the dead-letter topic is missing or unusable.
+    pub awaits_dead_letter_topic: bool,
     /// The ends of the partitions in which a new record could be delivered immediately.
     pub idle: Vec<FetchPartition>,
     /// When the next lock expires.
@@ -98,6 +100,7 @@ impl Queue {
         let can_archive = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
         let mut unstarted = Vec::new();
         let mut exhausted = Vec::new();
+        let mut awaits_dead_letter_topic = false;
         let mut idle = Vec::new();
         let mut available_ranges = Vec::new();
         let mut next_expiry_ms = None;
@@ -112,9 +115,13 @@ impl Queue {
             };
             let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
             next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
-            // Without a usable dead-letter topic, each poll would log an acknowledgement that fails.
-            if can_archive && with(State::Exhausted).next().is_some() {
-                exhausted.push(partition);
+            if with(State::Exhausted).next().is_some() {
+                // Without a usable dead-letter topic, each poll would log an acknowledgement that fails.
+                if can_archive {
+                    exhausted.push(partition);
+                } else {
+                    awaits_dead_letter_topic = true;
+                }
             }
 
             let LocalPartition { name: TopicPartition { topic, index }, offsets } = &place;
@@ -146,7 +153,7 @@ impl Queue {
             records_max: poll.records_max,
             whole_batches: poll.whole_batches,
         };
-        Availability { unstarted, exhausted, idle, next_expiry_ms, plan }
+        Availability { unstarted, exhausted, awaits_dead_letter_topic, idle, next_expiry_ms, plan }
     }
 
     /// Reads records for the [`Remainder`](super::Remainder) of an acknowledgement.

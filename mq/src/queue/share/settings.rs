@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use crate::names::dead_letter_topic;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{SettingError, check_topic_name};
 
@@ -14,7 +15,7 @@ use crate::{SettingError, check_topic_name};
 pub(crate) enum GroupSetting {
     /// Whether a dead letter has the record's key, value and headers.
     CopiesRecords,
-    /// Where failed records go. If it is empty, they are dropped.
+    /// Where failed records go. If it is empty, they are discarded.
     DeadLetterTopic,
     /// Where the share group begins in a partition: `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration.
     OffsetReset,
@@ -162,9 +163,17 @@ impl GroupSettings {
         self.0.contains_key(setting.name())
     }
 
-    /// Replaces the two defaults of Kafka with which a work queue would skip early jobs, and run aborted ones.
-    pub(crate) fn use_worker_defaults(&mut self) {
-        for (setting, text) in [(GroupSetting::OffsetReset, "earliest"), (GroupSetting::Isolation, "read_committed")] {
+    /// Replaces the defaults of Kafka with which a work queue would skip early jobs, run aborted ones, give a job up
+    /// during a short outage, and then discard it.
+    pub(crate) fn use_worker_defaults(&mut self, group_id: &str) {
+        let defaults = [
+            (GroupSetting::OffsetReset, "earliest"),
+            (GroupSetting::Isolation, "read_committed"),
+            (GroupSetting::DeliveriesMax, "25"),
+            (GroupSetting::DeadLetterTopic, &dead_letter_topic(group_id)),
+            (GroupSetting::CopiesRecords, "true"),
+        ];
+        for (setting, text) in defaults {
             self.0.entry(setting.name().into()).or_insert_with(|| text.into());
         }
     }

@@ -25,6 +25,8 @@ pub(super) struct Window {
     start: i64,
     /// The spans, each by the offset after it.
     spans: BTreeMap<i64, Span>,
+    /// How many records became done although they were neither accepted nor kept as a dead letter.
+    pub(super) discarded: u64,
 }
 
 /// The state of consecutive records. The default is that of a record that was never delivered.
@@ -70,7 +72,7 @@ impl Span {
 
 impl Window {
     pub(super) fn new(start: i64) -> Self {
-        Self { start: start.clamp(0, OFFSET_MAX), spans: BTreeMap::new() }
+        Self { start: start.clamp(0, OFFSET_MAX), spans: BTreeMap::new(), discarded: 0 }
     }
 
     pub(super) const fn start(&self) -> i64 {
@@ -140,7 +142,7 @@ impl Window {
 
 impl Wire for Window {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let window = Self { start: reader.read()?, spans: reader.read()? };
+        let window = Self { start: reader.read()?, spans: reader.read()?, discarded: reader.read()? };
         let is_valid = window.start >= 0 && window.spans.keys().all(|end| *end > window.start);
         // The bound lies above `OFFSET_MAX`, and leaves headroom so that sums of offsets cannot overflow.
         let is_valid = is_valid && window.end() < i64::MAX / 4 * 3;
@@ -150,6 +152,7 @@ impl Wire for Window {
     fn encode(&self, writer: &mut Writer) {
         self.start.encode(writer);
         self.spans.encode(writer);
+        self.discarded.encode(writer);
     }
 }
 

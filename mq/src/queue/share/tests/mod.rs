@@ -351,6 +351,30 @@ fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session()
 }
 
 #[test]
+fn each_record_that_is_neither_accepted_nor_kept_is_counted_once() {
+    let all = &mut Cluster::new();
+    let discarded = |all: &Cluster| all.queues[0].shares.windows["g"].values().map(|it| it.discarded).sum::<u64>();
+    all.produce(0, 9);
+    assert_eq!(all.poll("a", 6), firsts(0..6));
+    all.ack("a", &[(0..1, Accept), (1..2, Reject)]).unwrap();
+    assert_eq!(discarded(all), 0);
+
+    all.rules.dead_letter_topic.clear();
+    all.ack("a", &[(2..4, Reject), (4..6, Release)]).unwrap();
+    assert_eq!(all.poll("a", 2), [(4, 2), (5, 2)]);
+    all.ack("a", &[(4..5, Release)]).unwrap();
+    assert_eq!(discarded(all), 3);
+    all.now_ms += LOCK_MS;
+    all.ack("a", &[]).unwrap();
+    assert_eq!(discarded(all), 4);
+
+    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(8) }).unwrap();
+    assert_eq!(all.poll("a", 9), firsts(8..9));
+    all.restart(0);
+    assert_eq!(discarded(all), 6);
+}
+
+#[test]
 fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
     let all = &mut Cluster::new();
     all.append(0, Batch::build(&[RawRecord { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));

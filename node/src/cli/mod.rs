@@ -178,13 +178,13 @@ enum Action {
     /// Manage the SQL databases whose transactions Triune applies
     #[command(subcommand)]
     Source(source::Action),
-    /// Create, list, describe, alter or delete topics
+    /// Create, list, describe, alter or delete topics, or redrive dead letters
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic
     Produce(queue::produce::Options),
     /// Print the records of a topic
     Consume(queue::consume::Options),
-    /// List consumer groups, show their lag or reset their offsets
+    /// List consumer groups and share groups, show their lag, or change them
     ConsumerGroup(queue::consumer_group::Options),
     /// Take an online backup of all data to a file, a pipe or a bucket
     Backup(backup::save::Options),

@@ -50,7 +50,7 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     let setting = json!({ "setting": "cleanup.policy", "value": "delete" });
     assert!(parsed("topic settings t").as_array().unwrap().contains(&setting));
     assert_eq!(parsed("consumer-group reset g t --to 1"), json!([{ "partition": 0, "new_offset": 1 }]));
-    assert_eq!(parsed("consumer-group list"), json!([{ "group": "g", "state": "Empty" }]));
+    assert_eq!(parsed("consumer-group list"), json!([{ "group": "g", "state": "Empty", "type": "consumer" }]));
     let offsets = json!([{ "topic": "t", "partition": 0, "committed": 1, "next_offset": 2, "lag": 1 }]);
     assert_eq!(parsed("consumer-group describe g"), json!({ "state": "Empty", "offsets": offsets, "members": [] }));
     let ranges = json!([{ "slots": "0-16383", "count": 16384, "group": 0, "leader": "m0" }]);

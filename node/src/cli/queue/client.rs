@@ -16,8 +16,8 @@ use clap::Args;
 use triune_listener::blocking::{Endpoint, Stream};
 use triune_mq::internal::calls::{self, EARLIEST, IfMissing, LATEST};
 use triune_mq::wire::{
-    Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, MetadataRequest,
-    MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,
+    Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchPartitionResponse, FetchRequest, FetchTopic,
+    MetadataRequest, MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,
 };
 use triune_mq::{Batch, Countback, OffsetCount};
 
@@ -215,24 +215,35 @@ impl Client {
         Ok(count.total())
     }
 
+    /// Fetches about 256 KiB of a partition with `read_committed`, without waiting.
+    pub(super) fn fetch_committed(
+        &mut self,
+        partition: &Partition,
+        offset: i64,
+    ) -> anyhow::Result<FetchPartitionResponse> {
+        self.fetch(partition, &calls::fetch(fetch_topics(partition, offset, 256 << 10), 0))
+    }
+
     /// Returns the batch that has this offset, or else the next one.
-    fn first_batch(&mut self, partition: &Partition, fetch_offset: i64) -> anyhow::Result<Option<Batch>> {
+    fn first_batch(&mut self, partition: &Partition, offset: i64) -> anyhow::Result<Option<Batch>> {
+        let request = FetchRequest { topics: fetch_topics(partition, offset, 1), ..Default::default() };
+        Ok(self.fetch(partition, &request)?.records.0.into_iter().flat_map(Batch::split).next())
+    }
+
+    /// Sends a request for one partition to a member that has it.
+    fn fetch(&mut self, partition: &Partition, request: &FetchRequest) -> anyhow::Result<FetchPartitionResponse> {
         let (topic, index) = partition;
-        let wanted = FetchPartition { partition: *index, fetch_offset, partition_max_bytes: 1, ..Default::default() };
-        let topics = vec![FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }];
-        let request = FetchRequest { topics, ..Default::default() };
-        let mut first = None;
+        let mut fetched = FetchPartitionResponse::default();
         self.at_replicas(vec![partition.clone()], |client, _| {
-            let response = client.call(&request)?;
-            let fetched = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
-            let fetched = fetched.context("the response is missing a partition")?;
-            first = fetched.records.0.into_iter().flat_map(Batch::split).next();
+            let response = client.call(request)?;
+            let first = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
+            fetched = first.context("the response is missing a partition")?;
             match fetched.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
                 Err(error) if may_succeed_elsewhere(fetched.error_code) => Ok(vec![(partition.clone(), error)]),
                 result => result.map(|()| Rejected::new()),
             }
         })?;
-        Ok(first)
+        Ok(fetched)
     }
 
     /// Returns the first offset from this time on in each of the partitions, or -1.
@@ -319,6 +330,11 @@ pub(super) const fn may_succeed_elsewhere(code: ErrorCode) -> bool {
 /// Turns an error code into an error, with the member's message if it has sent one.
 pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<()> {
     code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
+}
+
+fn fetch_topics((topic, index): &Partition, fetch_offset: i64, partition_max_bytes: i32) -> Vec<FetchTopic> {
+    let wanted = FetchPartition { partition: *index, fetch_offset, partition_max_bytes, ..Default::default() };
+    vec![FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }]
 }
 
 /// Performs the handshake, and logs in with SASL PLAIN (RFC 4616). A rejection has the kind `PermissionDenied`.

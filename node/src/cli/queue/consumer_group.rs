@@ -1,16 +1,20 @@
-//! `triune consumer-group`: lists consumer groups, shows their lag, and moves their offsets.
+//! `triune consumer-group`: lists consumer groups and share groups, shows their lag, changes their settings and moves
+//! their offsets.
 
 use std::io::{self, Write as _};
 
 use anyhow::{Context as _, ensure};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 use triune_mq::wire::{
-    DescribeGroupsRequest, DescribedGroup, ErrorCode, ListGroupsRequest, OffsetCommitRequest,
-    OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest, ShareGroupDescribeRequest,
+    AlterShareGroupOffsetsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest, DescribedGroup,
+    DescribedShareGroup, ErrorCode, ListGroupsRequest, OffsetCommitRequest, OffsetCommitRequestPartition,
+    OffsetCommitRequestTopic, OffsetFetchRequest, RESOURCE_GROUP, ShareGroupDescribeRequest, ShareOffsetsOfGroup,
+    ShareStart, ShareStartsTopic,
 };
 
-use super::client::{Brokers, Client, select_partitions};
+use super::client::{Brokers, Client, check, select_partitions};
+use super::settings::{self, Changes};
 use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
@@ -23,15 +27,30 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List all consumer groups. For share groups, use kafka-share-groups.sh
+    /// List all consumer groups and share groups
     List(Format),
-    /// Show a consumer group's members, and its offset and lag in each partition
+    /// Show a group's members, and its offset and lag in each partition
+    ///
+    /// For a share group, the offset is that of the oldest unfinished record, and the lag counts all unfinished ones.
     Describe {
         group: String,
         #[command(flatten)]
         format: Format,
     },
-    /// Reset a consumer group's offsets for a topic. Its consumers must be stopped
+    /// Change a group's settings, such as share.delivery.count.limit. The group need not exist yet
+    #[command(group = ArgGroup::new("change").args(["set", "reset"]).required(true).multiple(true))]
+    Alter {
+        group: String,
+        #[command(flatten)]
+        changes: Changes,
+    },
+    /// Show a group's settings, with the defaults of Kafka clients. Some differ for typed workers
+    Settings {
+        group: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Reset a group's offsets for a topic. Its consumers must be stopped
     Reset(Reset),
 }
 
@@ -58,35 +77,64 @@ enum Position {
     TimeMs(i64),
 }
 
+/// A consumer group or a share group.
+struct Group {
+    is_share_group: bool,
+    /// As in Kafka, a group that does not exist is `Dead`.
+    state: String,
+    /// The member id, the client id and the host of each member.
+    members: Vec<[String; 3]>,
+}
+
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let client = &mut Client::new(options.brokers)?;
     let output = match options.action {
         Action::List(format) => list(client)?.render(format),
         Action::Describe { group, format } => describe(client, &group, format)?,
+        Action::Alter { group, changes } => {
+            settings::alter(client, RESOURCE_GROUP, &group, changes)
+                .with_context(|| format!("cannot change group {group}"))?;
+            format!("changed group {group}")
+        }
+        Action::Settings { group, format } => {
+            settings::list(client, RESOURCE_GROUP, &group).with_context(|| format!("group {group}"))?.render(format)
+        }
         Action::Reset(options) => reset(client, options)?,
     };
     Ok(writeln!(io::stdout(), "{output}")?)
 }
 
-fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
+fn list(client: &mut Client) -> anyhow::Result<Listing<3>> {
     // One member coordinates all consumer groups, and only it lists them.
     client.move_to_coordinator()?;
     let mut response = client.call(&ListGroupsRequest::default())?;
     response.error_code.into_result()?;
     response.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
-    let mut listing = Listing::new(["GROUP", "STATE"]);
-    for group in response.groups.into_iter().filter(|group| group.protocol_type != "share") {
-        listing.push([group.group_id.into(), group.group_state.into()]);
+    let mut listing = Listing::new(["GROUP", "STATE", "TYPE"]);
+    for group in response.groups {
+        let kind = if group.protocol_type == "share" { "share" } else { "consumer" };
+        listing.push([group.group_id.into(), group.group_state.into(), kind.into()]);
     }
     Ok(listing)
 }
 
 fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<String> {
     let group = find(client, id)?;
-    ensure!(
-        group.group_state != "Dead",
-        "the group {id} does not exist, or is a share group; for those, use kafka-share-groups.sh"
-    );
+    ensure!(group.state != "Dead", "the group {id} does not exist");
+    let offsets = if group.is_share_group { start_offsets(client, id)? } else { committed_offsets(client, id)? };
+    let mut members = Listing::new(["MEMBER", "CLIENT", "HOST"]);
+    for member in &group.members {
+        members.push(member.clone().map(Into::into));
+    }
+    let state = &group.state;
+    if format.json {
+        return Ok(json!({ "state": state, "offsets": offsets.to_json(), "members": members.to_json() }).to_string());
+    }
+    let members = if group.members.is_empty() { String::new() } else { format!("\n\n{}", members.to_table()) };
+    Ok(format!("state: {state}\n{}{members}", offsets.to_table()))
+}
+
+fn committed_offsets(client: &mut Client, id: &str) -> anyhow::Result<Listing<5>> {
     let mut committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
     committed.error_code.into_result()?;
     let mut offsets = Listing::new(["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
@@ -106,27 +154,31 @@ fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<Str
             offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
         }
     }
+    Ok(offsets)
+}
 
-    let mut members = Listing::new(["MEMBER", "CLIENT", "HOST"]);
-    for member in &group.members {
-        members.push([&member.member_id, &member.client_id, &member.client_host].map(|text| text.clone().into()));
+fn start_offsets(client: &mut Client, id: &str) -> anyhow::Result<Listing<5>> {
+    let groups = vec![ShareOffsetsOfGroup { group_id: id.into(), topics: None }];
+    let mut response = client.call(&DescribeShareGroupOffsetsRequest { groups })?;
+    let group = response.groups.pop().context("the response lists no group")?;
+    check(group.error_code, group.error_message).with_context(|| format!("group {id}"))?;
+    let mut offsets = Listing::new(["TOPIC", "PARTITION", "START OFFSET", "NEXT OFFSET", "LAG"]);
+    for topic in group.topics {
+        let count = topic.partitions.iter().map(|partition| partition.partition_index + 1).max().unwrap_or(0);
+        let stored = client.offsets(&topic.topic_name, 0..count)?;
+        for partition in topic.partitions {
+            let index = partition.partition_index;
+            let end = stored.get(index as usize).context("the response is missing a partition")?.end;
+            let name = topic.topic_name.clone();
+            offsets.push([name.into(), index.into(), partition.start_offset.into(), end.into(), partition.lag.into()]);
+        }
     }
-    let state = &group.group_state;
-    if format.json {
-        return Ok(json!({ "state": state, "offsets": offsets.to_json(), "members": members.to_json() }).to_string());
-    }
-    let members = if group.members.is_empty() { String::new() } else { format!("\n\n{}", members.to_table()) };
-    Ok(format!("state: {state}\n{}{members}", offsets.to_table()))
+    Ok(offsets)
 }
 
 fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, format }: Reset) -> anyhow::Result<String> {
     let found = find(client, &group)?;
     ensure!(dry_run || found.members.is_empty(), "the group {group} has active members; stop its consumers first");
-    let is_new = found.group_state == "Dead";
-    ensure!(
-        !(is_new && is_share_group(client, &group)?),
-        "{group} is a share group; reset it with kafka-share-groups.sh"
-    );
 
     let indexes = select_partitions(&client.topic(&topic)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
@@ -143,42 +195,82 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
     };
 
     let mut listing = Listing::new(["PARTITION", "NEW OFFSET"]);
-    let mut partitions = Vec::new();
-    for ((partition_index, stored), wanted) in indexes.zip(stored).zip(wanted) {
-        let committed_offset = wanted.max(stored.start).min(stored.end);
-        listing.push([partition_index.into(), committed_offset.into()]);
-        partitions.push(OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() });
+    let mut offsets = Vec::new();
+    for ((index, stored), wanted) in indexes.zip(stored).zip(wanted) {
+        let offset = wanted.max(stored.start).min(stored.end);
+        listing.push([index.into(), offset.into()]);
+        offsets.push((index, offset));
     }
     if !dry_run {
-        // The ID 0 is Kafka's null UUID. The client uses a version of the request that identifies topics by name.
-        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: topic, partitions }];
-        let response = client.call(&OffsetCommitRequest { group_id: group.clone(), topics, ..Default::default() })?;
-        for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
-            result
-                .error_code
-                .into_result()
-                .with_context(|| format!("cannot reset partition {}", result.partition_index))?;
-        }
+        let store = if found.is_share_group { set_start_offsets } else { commit_offsets };
+        store(client, group.clone(), topic, &offsets)?;
     }
-    if is_new {
+    if found.state == "Dead" {
         eprintln!("note: {group} is a new group");
     }
     Ok(listing.render(format))
 }
 
-fn is_share_group(client: &mut Client, id: &str) -> anyhow::Result<bool> {
-    let response = client.call(&ShareGroupDescribeRequest { group_ids: vec![id.into()], ..Default::default() })?;
-    Ok(response.groups.iter().any(|group| group.error_code == ErrorCode::NONE))
+fn commit_offsets(client: &mut Client, group_id: String, name: String, offsets: &[(i32, i64)]) -> anyhow::Result<()> {
+    let partitions = offsets.iter().map(|&(partition_index, committed_offset)| OffsetCommitRequestPartition {
+        partition_index,
+        committed_offset,
+        ..Default::default()
+    });
+    // The ID 0 is Kafka's null UUID. The client uses a version of the request that identifies topics by name.
+    let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name, partitions: partitions.collect() }];
+    let response = client.call(&OffsetCommitRequest { group_id, topics, ..Default::default() })?;
+    for result in response.topics.iter().flat_map(|topic| &topic.partitions) {
+        result
+            .error_code
+            .into_result()
+            .with_context(|| format!("cannot reset partition {}", result.partition_index))?;
+    }
+    Ok(())
 }
 
-/// Describes a consumer group. As in Kafka, one that does not exist has the state `Dead`.
-fn find(client: &mut Client, id: &str) -> anyhow::Result<DescribedGroup> {
-    let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
-    let group = response.groups.pop().context("the response lists no group")?;
-    if group.group_state != "Dead" {
-        group.error_code.into_result().with_context(|| format!("group {id}"))?;
+fn set_start_offsets(
+    client: &mut Client,
+    group_id: String,
+    topic_name: String,
+    offsets: &[(i32, i64)],
+) -> anyhow::Result<()> {
+    let partitions =
+        offsets.iter().map(|&(partition_index, start_offset)| ShareStart { partition_index, start_offset });
+    let topics = vec![ShareStartsTopic { topic_name, partitions: partitions.collect() }];
+    let response = client.call(&AlterShareGroupOffsetsRequest { group_id, topics })?;
+    check(response.error_code, response.error_message)?;
+    for result in response.responses.iter().flat_map(|topic| &topic.partitions) {
+        result
+            .error_code
+            .into_result()
+            .with_context(|| format!("cannot reset partition {}", result.partition_index))?;
     }
-    Ok(group)
+    Ok(())
+}
+
+fn find(client: &mut Client, id: &str) -> anyhow::Result<Group> {
+    let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
+    let DescribedGroup { error_code, group_state, members, .. } =
+        response.groups.pop().context("the response lists no group")?;
+    if group_state != "Dead" {
+        error_code.into_result().with_context(|| format!("group {id}"))?;
+    } else if let Some(share_group) = find_share_group(client, id)? {
+        let members = share_group.members.into_iter().map(|it| [it.member_id, it.client_id, it.client_host]);
+        return Ok(Group { is_share_group: true, state: share_group.group_state, members: members.collect() });
+    }
+    let members = members.into_iter().map(|it| [it.member_id, it.client_id, it.client_host]);
+    Ok(Group { is_share_group: false, state: group_state, members: members.collect() })
+}
+
+fn find_share_group(client: &mut Client, id: &str) -> anyhow::Result<Option<DescribedShareGroup>> {
+    let mut response = client.call(&ShareGroupDescribeRequest { group_ids: vec![id.into()], ..Default::default() })?;
+    let group = response.groups.pop().context("the response lists no group")?;
+    if group.error_code == ErrorCode::GROUP_ID_NOT_FOUND {
+        return Ok(None);
+    }
+    group.error_code.into_result().with_context(|| format!("group {id}"))?;
+    Ok(Some(group))
 }
 
 fn parse_position(text: &str) -> Result<Position, &'static str> {

@@ -5,6 +5,8 @@ pub(super) mod consume;
 pub(super) mod consumer_group;
 mod json;
 pub(super) mod produce;
+mod redrive;
+mod settings;
 pub(super) mod topic;
 
 use std::io;

@@ -145,7 +145,8 @@ impl Producer {
     }
 }
 
-fn send(
+/// Sends the batches of `partitions` to the member in use.
+pub(super) fn send(
     client: &mut Client,
     topic: &str,
     batches: &BTreeMap<i32, PartitionProduceData>,
@@ -177,7 +178,7 @@ fn to_record(line: Bytes, separator: Option<&str>) -> RawRecord {
     RawRecord { timestamp_ms: now_ms(), key, value: value.or(Some(line)), ..RawRecord::default() }
 }
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64)
 }
 

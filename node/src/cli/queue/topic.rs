@@ -6,12 +6,13 @@ use std::ops::Range;
 use anyhow::Context as _;
 use clap::{ArgGroup, Args, Subcommand};
 use triune_mq::wire::{
-    AlterableConfig, CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsTopic,
-    CreateTopicsRequest, DeleteTopicsRequest, DescribeConfigsRequest, DescribeConfigsResource,
-    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, MetadataRequest, RESOURCE_TOPIC,
+    CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsTopic, CreateTopicsRequest,
+    DeleteTopicsRequest, MetadataRequest, RESOURCE_TOPIC,
 };
 
 use super::client::{Brokers, Client, EARLIEST_LOCAL, check, select_partitions};
+use super::redrive;
+use super::settings::{self, Changes, parse_setting};
 use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
@@ -42,12 +43,8 @@ enum Action {
         // Partitions and settings need two requests, of which only one might succeed.
         #[arg(long, value_name = "COUNT", conflicts_with_all = ["set", "reset"])]
         partitions: Option<u16>,
-        /// Override a setting. Can be repeated
-        #[arg(long, value_name = "NAME=VALUE", value_parser = parse_setting)]
-        set: Vec<CreatableTopicConfig>,
-        /// Restore a setting's default. Can be repeated
-        #[arg(long, value_name = "NAME")]
-        reset: Vec<String>,
+        #[command(flatten)]
+        changes: Changes,
     },
     /// Show a topic's settings
     Settings {
@@ -63,6 +60,11 @@ enum Action {
         #[command(flatten)]
         format: Format,
     },
+    /// Send the dead letters in a topic back to their share groups, and delete them there
+    ///
+    /// Each goes to the topic TOPIC.retry.GROUP, so that other groups do not get it again. Typed workers read that
+    /// topic automatically, and Kafka clients must subscribe to it.
+    Redrive { topic: String },
     /// Delete a topic, its records and its committed offsets
     Delete { topic: String },
 }
@@ -72,8 +74,15 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let output = match options.action {
         Action::Create { topic, partitions, set } => create(client, &topic, partitions.map_or(-1, i32::from), set)?,
         Action::Alter { topic, partitions: Some(count), .. } => add_partitions(client, &topic, count.into())?,
-        Action::Alter { topic, partitions: None, set, reset } => alter(client, &topic, set, reset)?,
-        Action::Settings { topic, format } => settings(client, &topic)?.render(format),
+        Action::Alter { topic, partitions: None, changes } => {
+            settings::alter(client, RESOURCE_TOPIC, &topic, changes)
+                .with_context(|| format!("cannot change topic {topic}"))?;
+            format!("changed topic {topic}")
+        }
+        Action::Settings { topic, format } => {
+            settings::list(client, RESOURCE_TOPIC, &topic).with_context(|| format!("topic {topic}"))?.render(format)
+        }
+        Action::Redrive { topic } => redrive::run(client, &topic)?,
         Action::List(format) => list(client)?.render(format),
         Action::Describe { topic, format } => describe(client, &topic)?.render(format),
         Action::Delete { topic } => delete(client, &topic)?,
@@ -101,36 +110,6 @@ fn add_partitions(client: &mut Client, name: &str, count: i32) -> anyhow::Result
         check(result.error_code, result.error_message).with_context(|| format!("cannot change topic {name}"))?;
     }
     Ok(format!("topic {name} now has {count} partitions"))
-}
-
-fn alter(
-    client: &mut Client,
-    name: &str,
-    set: Vec<CreatableTopicConfig>,
-    reset: Vec<String>,
-) -> anyhow::Result<String> {
-    let reset =
-        reset.into_iter().map(|name| AlterableConfig { name, config_operation: AlterableConfig::DELETE, value: None });
-    let configs = reset.chain(set.into_iter().map(Into::into)).collect();
-    let resources =
-        vec![IncrementalAlterConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: name.into(), configs }];
-    for result in client.call(&IncrementalAlterConfigsRequest { resources, validate_only: false })?.responses {
-        check(result.error_code, result.error_message).with_context(|| format!("cannot change topic {name}"))?;
-    }
-    Ok(format!("changed topic {name}"))
-}
-
-fn settings(client: &mut Client, name: &str) -> anyhow::Result<Listing<2>> {
-    let resource =
-        DescribeConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: name.into(), configuration_keys: None };
-    let mut listing = Listing::new(["SETTING", "VALUE"]);
-    for result in client.call(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() })?.results {
-        check(result.error_code, result.error_message).with_context(|| format!("topic {name}"))?;
-        for config in result.configs {
-            listing.push([config.name.into(), config.value.into()]);
-        }
-    }
-    Ok(listing)
 }
 
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
@@ -170,9 +149,4 @@ fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<6>> {
         ]);
     }
     Ok(listing)
-}
-
-fn parse_setting(text: &str) -> Result<CreatableTopicConfig, &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok(CreatableTopicConfig { name: name.into(), value: Some(value.into()) })
 }

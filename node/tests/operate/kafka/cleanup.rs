@@ -129,7 +129,10 @@ fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
     triune("reset g t --to -1 --partition 1").unwrap();
     assert!(triune("describe g").unwrap().ends_with(" t 0 3 3 0 t 1 1 2 1"));
     for addr in cluster.kafka_addrs() {
-        assert_eq!(command(cluster, &format!("consumer-group list -b {addr}"), "").unwrap(), "GROUP STATE g Empty");
+        assert_eq!(
+            command(cluster, &format!("consumer-group list -b {addr}"), "").unwrap(),
+            "GROUP STATE TYPE g Empty consumer"
+        );
     }
     triune("reset a\"b t --to earliest").unwrap();
     until("one member exports the lag", || {

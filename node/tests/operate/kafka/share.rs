@@ -154,8 +154,43 @@ fn a_full_disk_holds_back_only_the_records_that_fail() {
     assert_eq!(consumer.acknowledge(2..=2, &[ACCEPT]), ErrorCode::INVALID_RECORD_STATE);
     assert_eq!(consumer.acknowledge(1..=1, &[REJECT]), ErrorCode::NONE);
     assert_eq!(letters(), 1);
-    let reset = command(cluster, "consumer-group reset own t --to 0 --dry-run", "");
-    assert!(reset.unwrap_err().contains("is a share group"));
+}
+
+#[test]
+fn the_commands_configure_describe_redrive_and_reset_a_share_group() {
+    let (cluster, leader) = &super::start();
+    let admin = &mut connect(cluster, *leader);
+    let triune = |arguments: &str| command(cluster, arguments, "").unwrap();
+    let failure = |arguments: &str| command(cluster, arguments, "").unwrap_err();
+    triune(
+        "consumer-group alter own --set share.auto.offset.reset=earliest --set share.record.lock.duration.ms=600000",
+    );
+    assert!(triune("consumer-group settings own").contains("share.auto.offset.reset earliest"));
+    assert!(failure("consumer-group alter own --set share.delivery.count.limit=1").contains("from 2 to 25"));
+    (0..6).for_each(|offset| assert_eq!(admin.produce(&produce("t", batch(offset.to_string()))), Ok(offset)));
+    let mut consumer = Consumer::join(connect(cluster, *leader), "a", "t");
+    assert_eq!(consumer.next(5).len(), 5);
+
+    // The first record is discarded, the second has a letter without a copy, and the third is still in progress.
+    assert_eq!(consumer.acknowledge(0..=0, &[REJECT]), ErrorCode::NONE);
+    triune("topic create dead --set errors.deadletterqueue.group.enable=true");
+    triune("consumer-group alter own --set errors.deadletterqueue.topic.name=dead");
+    assert_eq!(consumer.acknowledge(1..=1, &[REJECT]), ErrorCode::NONE);
+    triune("consumer-group alter own --set errors.deadletterqueue.copy.record.enable=true");
+    assert_eq!(consumer.acknowledge(3..=4, &[REJECT]), ErrorCode::NONE);
+    assert_eq!(triune("consumer-group list"), "GROUP STATE TYPE own Stable share");
+    let described = triune("consumer-group describe own");
+    assert!(described.contains("START OFFSET NEXT OFFSET LAG t 0 2 6 2 MEMBER CLIENT HOST a "), "{described}");
+
+    assert!(failure("topic redrive t").contains("not a dead-letter topic"));
+    assert_eq!(triune("topic redrive dead"), "dead letters sent again: 2; kept without a copy: 1");
+    assert_eq!(triune("topic redrive dead"), "dead letters sent again: 0; kept without a copy: 1");
+    assert_eq!(triune("consume t.retry.own"), "3 4");
+
+    assert!(failure("consumer-group reset own t --to 1").contains("has active members"));
+    assert_eq!(admin.call(&heartbeat("own", "a", -1, "t")).member_epoch, -1);
+    triune("consumer-group reset own t --to 1");
+    assert!(triune("consumer-group describe own").ends_with("t 0 1 6 5"));
 }
 
 fn offsets_are_reset_and_deleted(admin: &mut Client, consumer: &mut Consumer) {

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bytes::Bytes;
-use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, produce};

@@ -11,13 +11,14 @@ use triune_cache::internal::service::Survey;
 use triune_member::Topology;
 use triune_member::system::MemberRecord;
 
+use crate::alerts::Alert;
 use crate::archive::Archive;
 use crate::commits::{CommitCounts, sum_by_origin};
 use crate::fault_tolerance::{FaultTolerance, lost_zones};
-use crate::problems;
-use crate::report::{Event, LOG, Lags, Point, Problem, Report, Role, Source};
+use crate::report::{Event, LOG, Lags, Point, Problem, Report, Restart, Role, Source};
 use crate::sources::merge_lags;
 use crate::text::{count, size};
+use crate::{problems, settings};
 
 /// The whole cluster, as seen by one member. Its JSON form is the response to `GET /api/status`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -120,13 +121,6 @@ impl Cluster {
         let members =
             topology.members.iter().zip(responses).map(|(record, it)| Member::new(record, it, responses, at_ms));
         let members = Vec::from_iter(members);
-        // Members report a peer as unreachable only if its connection is down. A process that hangs keeps its
-        // connections, so the missing response is the only indication.
-        let silent = members.iter().filter(|member| member.role == Role::Unreachable);
-        let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
-        let slow = members.iter().filter(|member| member.response_ms.is_some_and(|ms| ms >= SLOW_MS));
-        let slow = slow.map(|member| problems::slow(own_name, &member.name));
-        let reported = current().flat_map(|report| report.problems.clone());
         // A member counts towards a quorum only if its replicas respond, its current disk is the voter, and that disk
         // is writable.
         let running = topology.members.iter().zip(&members).filter(|(record, member)| {
@@ -135,7 +129,9 @@ impl Cluster {
         });
         let running = Vec::from_iter(running.map(|(record, _)| record));
         let fault_tolerance = FaultTolerance::new(topology, &running);
-        let lost_zones = lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone));
+        let mut problems = problems_of(own_name, &members, responses);
+        problems.extend(lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone)));
+        decide_restarts(own_name, topology, &running, &mut problems);
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         // A former leader may still have its last check of the sources.
         let leader_report = current().find(|report| report.role == Role::Leader);
@@ -147,7 +143,7 @@ impl Cluster {
             leader: leader.map(|leader| leader.name.clone()),
             fault_tolerance,
             archive: Archive::best_informed(current().filter_map(|report| report.archive.as_ref())).cloned(),
-            problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
+            problems,
             events: merge_events(responses.iter().flat_map(|response| response.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),
             client_commits_per_s: current().map(|report| report.client_commits_per_s).sum(),
@@ -158,6 +154,11 @@ impl Cluster {
             cache_misses: current().map(|report| report.cache_misses).sum(),
             members,
         }
+    }
+
+    /// Whether any one member can be restarted without stopping a group, and would start again.
+    pub fn is_restart_safe(&self) -> bool {
+        self.leader.is_some() && self.problems.iter().all(|problem| problem.restart == Restart::Safe)
     }
 
     /// Summarizes the cluster's name, leader, fault tolerance and archive lag.
@@ -258,6 +259,46 @@ fn mean_ms(points: &VecDeque<Point>, since_ms: u64) -> Option<f32> {
     (rates > 0.0).then(|| weighted_ms / rates)
 }
 
+/// Combines the problems that the members report with those that only a poll shows.
+fn problems_of(own_name: &str, members: &[Member], responses: &[PolledReport]) -> Vec<Problem> {
+    let current = || members.iter().zip(responses).filter(|(_, response)| response.took.is_some());
+    // Members report a peer as unreachable only if its connection is down. A process that hangs keeps its connections,
+    // so the missing response is the only indication.
+    let silent = members.iter().filter(|member| member.role == Role::Unreachable);
+    let silent = Vec::from_iter(silent.map(|member| problems::unreachable(own_name, &member.name)));
+    let slow = members.iter().filter(|member| member.response_ms.is_some_and(|ms| ms >= SLOW_MS));
+    let slow = slow.map(|member| problems::slow(own_name, &member.name));
+    let reported = current().flat_map(|(_, response)| response.report.problems.clone());
+    let shared = Vec::from_iter(current().map(|(member, response)| (member.name.as_str(), &response.report.settings)));
+    let differing = problems::of_settings(own_name, &settings::differences(&shared));
+
+    let mut merged = merge_problems(reported.chain(silent.clone()).chain(slow).chain(differing));
+    // A silent member is missing from the fault tolerance, which therefore decides.
+    for problem in merged.iter_mut().filter(|problem| silent.iter().any(|it| it.text == problem.text)) {
+        problem.restart = Restart::IfTolerated;
+    }
+    merged
+}
+
+/// Replaces each [`Restart::IfTolerated`], depending on whether the members without such a problem tolerate a loss. If
+/// they do not, some problem says so afterwards.
+fn decide_restarts(own_name: &str, topology: &Topology, running: &[&MemberRecord], problems: &mut Vec<Problem>) {
+    // The members that report an unreachable peer are not out themselves.
+    let makes_reporter_out = |it: &&Problem| it.restart == Restart::IfTolerated && it.alert != Alert::MemberDown.name();
+    let out = Vec::from_iter(problems.iter().filter(makes_reporter_out).flat_map(|problem| &problem.members));
+    let serving = Vec::from_iter(running.iter().copied().filter(|record| !out.contains(&&record.name)));
+    let tolerance = FaultTolerance::new(topology, &serving);
+
+    let is_tolerated = tolerance.as_ref().is_some_and(FaultTolerance::tolerates_a_loss);
+    for problem in problems.iter_mut().filter(|problem| problem.restart == Restart::IfTolerated) {
+        problem.restart = if is_tolerated { Restart::Safe } else { Restart::Unsafe };
+    }
+    if problems.iter().all(|problem| problem.restart == Restart::Safe) {
+        let started = topology.members.iter().filter(|record| record.is_started()).count();
+        problems.extend(tolerance.and_then(|it| problems::of_fault_tolerance(own_name, &it, started)));
+    }
+}
+
 fn merge_problems(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
     let mut merged = Vec::<Problem>::new();
     for problem in problems {
@@ -312,14 +353,48 @@ mod tests {
             record
         };
         let mut topology = Topology::default();
-        topology.members.extend((1..=3).map(record));
+        topology.members.extend((1..=responses.len() as u64).map(record));
         Cluster::new("m1", 0, &topology, responses)
+    }
+
+    /// Returns the verdict of each problem. Each letter is a member: `.` is healthy, `x` is down, `b` is behind, and `p`
+    /// cannot reach m1.
+    fn restarts(members: &str) -> Vec<Restart> {
+        let response = |(state, number): (char, u32)| {
+            let name = format!("m{number}");
+            let problem = match state {
+                'b' => Some(problems::behind(&name)),
+                'p' => Some(problems::unreachable(&name, "m1")),
+                _ => None,
+            };
+            let report = Report { role: Role::Follower, problems: Vec::from_iter(problem), ..Report::default() };
+            PolledReport { report, took: (state != 'x').then_some(Duration::ZERO) }
+        };
+        let found = cluster(&Vec::from_iter(members.chars().zip(1..).map(response)));
+        found.problems.iter().map(|problem| problem.restart).collect()
+    }
+
+    #[test]
+    fn a_restart_is_unsafe_unless_the_other_serving_members_are_a_quorum() {
+        assert_eq!(restarts("..."), []);
+        assert_eq!(restarts("."), []);
+        assert_eq!(restarts(".."), [Restart::Unsafe]);
+        assert_eq!(restarts("..x"), [Restart::Unsafe]);
+        assert_eq!(restarts("..b"), [Restart::Unsafe]);
+        assert_eq!(restarts("..p"), [Restart::Unsafe]);
+        assert_eq!(restarts("....x"), [Restart::Safe]);
+        assert_eq!(restarts("....b"), [Restart::Safe]);
+        assert_eq!(restarts("...bx"), [Restart::Unsafe; 2]);
     }
 
     #[test]
     fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
         let response = |positions: [(u64, u64); 2], took_ms: Option<u64>| PolledReport {
-            report: Report { group_positions: [0, 2000].into_iter().zip(positions).collect(), ..Report::default() },
+            report: Report {
+                role: Role::Follower,
+                group_positions: [0, 2000].into_iter().zip(positions).collect(),
+                ..Report::default()
+            },
             took: took_ms.map(Duration::from_millis),
         };
         let found = cluster(&[

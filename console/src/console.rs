@@ -17,7 +17,9 @@ use crate::commits::CommitStats;
 use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
+use crate::report::Problem;
 use crate::requests::{Hottest, RequestPoll, SlowRequests};
+use crate::settings::Configuration;
 use crate::status_poll::StatusPoll;
 
 /// One member's console. A clone shares it.
@@ -33,8 +35,9 @@ impl Console {
         cache: CacheService,
         sources: Sources,
         commits: Arc<dyn CommitStats>,
+        configuration: Configuration,
     ) -> Self {
-        let recorder = Recorder::new(host, listeners, cache.clone(), commits);
+        let recorder = Recorder::new(host, listeners, cache.clone(), commits, configuration);
         let queue = Arc::new(Inspector::add(host));
         Self(Site {
             status_poll: Arc::new(StatusPoll::add(host, recorder)),
@@ -56,6 +59,11 @@ impl Console {
     /// permissions.
     pub async fn cluster(&self) -> Arc<Cluster> {
         self.0.status_poll.current().await
+    }
+
+    /// Returns the problems that this member found at its last sample, at most two seconds ago.
+    pub fn own_problems(&self) -> Vec<Problem> {
+        self.0.status_poll.recorder.sampled_problems.lock().clone()
     }
 
     /// Returns the group placement from local state, so it needs no leader. The caller checks permissions.

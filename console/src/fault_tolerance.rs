@@ -64,6 +64,11 @@ impl FaultTolerance {
         })
     }
 
+    /// Whether every group keeps its quorum if any one member stops.
+    pub(crate) const fn tolerates_a_loss(&self) -> bool {
+        self.stopped_groups.is_empty() && self.members > 0
+    }
+
     /// Summarizes the failures that the cluster tolerates.
     pub fn summary(&self) -> String {
         if !self.stopped_groups.is_empty() {

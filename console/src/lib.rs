@@ -15,6 +15,7 @@
 //! Add a [`Console`] to a member that has all three stores, and serve its [routes](Console::routes) on an HTTP port. It is not
 //! a time series database: for more than an hour, scrape the metrics.
 
+mod alerts;
 mod archive;
 mod audit;
 mod blocking;
@@ -34,10 +35,13 @@ mod problems;
 mod recorder;
 mod report;
 mod requests;
+mod settings;
 mod sources;
 mod status_poll;
 mod text;
+mod trends;
 
+pub use alerts::Alert;
 pub use archive::{Archive, StandbyMember};
 pub use audit::{AuditEntries, AuditEntry, AuditFilter};
 pub use cluster::{Cluster, Member};
@@ -46,6 +50,7 @@ pub use console::Console;
 pub use fault_tolerance::FaultTolerance;
 pub use groups::{Group, Groups, MemberLoad};
 pub use overview::overview_html;
-pub use report::{Event, Point, Problem, Role, Source};
+pub use report::{Event, Point, Problem, Restart, Role, Source};
 pub use requests::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
+pub use settings::{Configuration, SharedSetting, SharedSettings};
 pub use text::{counted, size, utc};

@@ -9,7 +9,7 @@ use crate::figures::of_cluster;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Row, figures, prose, table};
 use crate::plot::{Plotter, Quantity};
-use crate::report::{COMMIT, Event, LOG, Role};
+use crate::report::{COMMIT, Event, LOG, Restart, Role};
 use crate::text::{count, utc};
 
 /// Renders the content of the overview page. It takes some milliseconds, so keep it off the member's runtime.
@@ -18,7 +18,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
     let page = html! {
         div.headline { (figures(of_cluster(cluster))) }
         @for problem in &cluster.problems {
-            div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) } br; (prose(&problem.advice)) }
+            div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) @if problem.restart != Restart::Safe { "; a restart is unsafe" } } br; (prose(&problem.advice)) }
         }
         h2 { "Members" }
         (members(&cluster.members))

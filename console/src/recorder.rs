@@ -12,22 +12,29 @@ use futures_util::future::{join, join3};
 use parking_lot::Mutex;
 use triune_cache::internal::service::CacheService;
 use triune_listener::Listeners;
+use triune_listener::login::{Issuer, Logins};
 use triune_listener::requests::Requests;
+use triune_listener::tls::Certificates;
 use triune_member::api::{self, Consistency, RequestError, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::internal::process;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};
+use triune_mq::internal::corrupt_chunks;
 use triune_mq::internal::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
+use crate::blocking::blocking;
 use crate::commits::{CommitStats, committed_by_clients};
+use crate::fault_tolerance::FaultTolerance;
 use crate::groups::Groups;
 use crate::history::{History, Meter, Reading};
-use crate::problems;
-use crate::report::{COMMIT, Event, LOG, Problem, Report, Role, SAMPLE_INTERVAL};
+use crate::problems::{self, Local, StartCheck};
+use crate::report::{COMMIT, Event, LOG, Problem, Report, Restart, Role, SAMPLE_INTERVAL};
+use crate::settings::Configuration;
 use crate::sources::SourceHistory;
+use crate::trends::{Sample, Trends};
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -37,6 +44,14 @@ pub(crate) struct Recorder {
     requests: Requests,
     cache: CacheService,
     commits: Arc<dyn CommitStats>,
+    logins: Logins,
+    certificates: Arc<Certificates>,
+    configuration: Configuration,
+    /// Held while the files are read, so that a file system that hangs blocks only one thread.
+    start_check_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The problems at the last sample.
+    pub(crate) sampled_problems: Mutex<Vec<Problem>>,
+    trends: Mutex<Trends>,
     started_at: Instant,
     history: Mutex<History>,
     client_commits: Mutex<Meter>,
@@ -59,7 +74,13 @@ struct Observation {
 }
 
 impl Recorder {
-    pub(crate) fn new(host: &Host, listeners: &Listeners, cache: CacheService, commits: Arc<dyn CommitStats>) -> Self {
+    pub(crate) fn new(
+        host: &Host,
+        listeners: &Listeners,
+        cache: CacheService,
+        commits: Arc<dyn CommitStats>,
+        configuration: Configuration,
+    ) -> Self {
         Self {
             name: host.settings().name.clone(),
             member_client: Arc::clone(host.member_client()),
@@ -67,6 +88,12 @@ impl Recorder {
             requests: listeners.requests().clone(),
             cache,
             commits,
+            logins: listeners.logins().clone(),
+            certificates: Arc::clone(listeners.certificates()),
+            configuration,
+            start_check_turn: Arc::default(),
+            sampled_problems: Mutex::default(),
+            trends: Mutex::default(),
             started_at: Instant::now(),
             history: Mutex::default(),
             client_commits: Mutex::default(),
@@ -87,11 +114,19 @@ impl Recorder {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.read_timers(started.elapsed());
 
-            let (status, groups) = join(self.member_client.status(), self.placed_groups()).await;
+            let (status, groups, start) =
+                join3(self.member_client.status(), self.placed_groups(), self.check_start()).await;
             if let Some((_, status)) = &status {
                 self.cluster_name.lock().clone_from(&status.cluster_name);
+                self.trends.lock().add(Sample {
+                    uptime: started.elapsed(),
+                    leader_changes: status.leader_changes,
+                    disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
+                    log_syncs: self.disk.wal_sync_timer.read(),
+                });
             }
-            let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
+            let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref(), &start);
+            self.sampled_problems.lock().clone_from(&problems);
             let now = Observation::new(&self.member_client.topology().borrow(), problems);
             for text in now.changes_since(&facts) {
                 self.record_event(text);
@@ -122,7 +157,8 @@ impl Recorder {
         // without their results, before the poll times out after a second.
         let calls =
             join3(self.member_client.status(), self.member_client.execute(calls::groups()), self.placed_groups());
-        let (status, hosted, groups) = match tokio::time::timeout(RESPONSE_TIMEOUT, calls).await {
+        let (responses, start) = join(tokio::time::timeout(RESPONSE_TIMEOUT, calls), self.check_start()).await;
+        let (status, hosted, groups) = match responses {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
         };
@@ -150,7 +186,8 @@ impl Recorder {
                 .reduce(u64::saturating_add),
             archive: self.archive(),
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
-            problems: self.problems(status.as_deref(), groups.as_ref()),
+            problems: self.problems(status.as_deref(), groups.as_ref(), &start),
+            settings: self.configuration.shared.clone(),
             events: self.events.lock().clone(),
             series: self.history.lock().series(),
             commits: self.commits.counts(),
@@ -195,7 +232,27 @@ impl Recorder {
         self.member_client.clock.now().wall_time_ms()
     }
 
-    fn problems(&self, status: Option<&Status>, groups: Option<&Groups>) -> Vec<Problem> {
+    /// Reads the files now, because a script may ask for the status right after it has replaced them. Finds nothing if
+    /// that takes too long, which is more likely a busy machine than a missing file.
+    async fn check_start(&self) -> StartCheck {
+        let certificates = Arc::clone(&self.certificates);
+        let files = self.configuration.files.clone();
+        let check = async {
+            let turn = Arc::clone(&self.start_check_turn).lock_owned().await;
+            blocking(move || {
+                let _turn = turn;
+                let unreadable = files.into_iter().filter_map(|(flag, path)| {
+                    let error = std::fs::File::open(&path).err()?;
+                    Some((flag, format!("{}: {error}", path.display())))
+                });
+                StartCheck { certificate_error: certificates.error_of_files(), unreadable: unreadable.collect() }
+            })
+            .await
+        };
+        tokio::time::timeout(RESPONSE_TIMEOUT, check).await.unwrap_or_default()
+    }
+
+    fn problems(&self, status: Option<&Status>, groups: Option<&Groups>, start: &StartCheck) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
         if let Some(status) = status {
             usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes);
@@ -207,14 +264,37 @@ impl Recorder {
         problems.extend(self.disk.archive().iter().flat_map(|status| problems::of_archive(&self.name, status)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
 
-        let Topology { node, members, .. } = self.member_client.topology().borrow().clone();
-        if let Some(transport) = self.member_client.transport() {
-            let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
-            // A node ID belongs to a disk. After this member's disk was replaced, its own row can still have the old
-            // ID.
-            let lost = peers.filter(|peer| peer.name != self.name && !transport.is_connected(peer.node()));
-            problems.extend(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
+        let topology = self.member_client.topology().borrow().clone();
+        // The other problems that affect a quorum also make the member fall behind, and explain why.
+        let is_explained = problems.iter().any(|problem| problem.restart != Restart::Safe);
+        let is_catching_up = self.member_client.lagging_group().is_some() || !topology.not_following.is_empty();
+        if is_catching_up && !is_explained {
+            problems.push(problems::behind(&self.name));
         }
+        problems.extend(self.problems_of_peers(&topology));
+        problems.extend(problems::of_start(&self.name, start));
+        let local = Local {
+            now_ms: self.now_ms(),
+            trends: &self.trends.lock(),
+            purge_overdue_s: self.disk.purge_overdue_s.load(Ordering::Relaxed),
+            corrupt_chunks: corrupt_chunks(&self.member_client),
+            lacks_issuer_keys: self.logins.issuer().is_some_and(Issuer::is_stale),
+            certificates: self.certificates.validities(),
+        };
+        problems.extend(problems::of_local(&self.name, &local));
+        problems
+    }
+
+    fn problems_of_peers(&self, topology: &Topology) -> Vec<Problem> {
+        let Some(transport) = self.member_client.transport() else { return Vec::new() };
+        let started = Vec::from_iter(topology.members.iter().filter(|member| member.is_started()));
+        // A node ID belongs to a disk. After this member's disk was replaced, its own row can still have the old ID.
+        let peers = started.iter().filter(|member| member.node() != topology.node && member.name != self.name);
+        let lost = peers.filter(|peer| !transport.is_connected(peer.node()));
+        let mut problems = Vec::from_iter(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
+        // Even with all members running, a group may have too few voters.
+        let at_best = FaultTolerance::new(topology, &started);
+        problems.extend(at_best.and_then(|it| problems::of_fault_tolerance(&self.name, &it, started.len())));
         problems
     }
 

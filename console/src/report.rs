@@ -9,6 +9,7 @@ use triune_cache::internal::service::Survey;
 
 use crate::archive::Archive;
 use crate::commits::CommitCounts;
+use crate::settings::SharedSettings;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -26,6 +27,7 @@ pub(crate) struct Report {
     /// `None` if the member has no archive.
     pub(crate) archive: Option<Archive>,
     pub(crate) problems: Vec<Problem>,
+    pub(crate) settings: SharedSettings,
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,
     pub(crate) commits: Vec<CommitCounts>,
@@ -79,12 +81,31 @@ pub enum Role {
 /// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Problem {
+    /// The [name](crate::Alert::name) of its Prometheus alert, and of its section in the runbook.
+    pub alert: String,
+    /// Whether members can be restarted while it lasts.
+    pub restart: Restart,
     /// What is wrong. It stays the same as long as the problem lasts.
     pub text: String,
     /// The consequence, and what to do.
     pub advice: String,
     /// The names of the members that report it.
     pub members: Vec<String>,
+}
+
+/// What a [`Problem`] means for the restart of any one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Restart {
+    /// The problem is a warning, and a restart may even cure it.
+    Safe,
+    /// One member does not count towards a quorum. In a [`Cluster`](crate::Cluster), this has become one of the others,
+    /// depending on whether the remaining members tolerate another loss.
+    IfTolerated,
+    /// A group could lose its quorum, or the member could fail to start.
+    #[serde(other)]
+    Unsafe,
 }
 
 /// An election, a change of members, or the beginning or end of a [`Problem`].

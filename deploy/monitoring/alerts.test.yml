@@ -333,3 +333,38 @@ tests:
           - {value: 1, labels: '{alertname="TriuneArchiveGap", job="other"}'}
           - {value: 1, labels: '{alertname="TriuneStandbyBehind", job="other", standby="1", member="b1"}'}
           - {value: 1, labels: '{alertname="TriuneStandbyFailing", job="other", standby="1", member="b2"}'}
+
+  - name: one cluster has different settings, and another only different memory budgets
+    interval: 1m
+    input_series:
+      - {series: 'triune_setting_info{job="triune", instance="a", setting="--mq-retention", value="365d", derived="false"}', values: 1x70}
+      - {series: 'triune_setting_info{job="triune", instance="b", setting="--mq-retention", value="7d", derived="false"}', values: 1x70}
+      - {series: 'triune_setting_info{job="other", instance="c", setting="--mq-retention", value="7d", derived="false"}', values: 1x70}
+      - {series: 'triune_setting_info{job="other", instance="d", setting="--mq-retention", value="7d", derived="false"}', values: 1x70}
+      - {series: 'triune_setting_info{job="other", instance="c", setting="--etcd-quota", value="1GiB", derived="true"}', values: 1x70}
+      - {series: 'triune_setting_info{job="other", instance="d", setting="--etcd-quota", value="2GiB", derived="true"}', values: 1x70}
+    promql_expr_test:
+      - eval_time: 70m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneSettingsDiffer", job="triune"}'}
+
+  - name: a member reports problems that last
+    interval: 1m
+    input_series:
+      - {series: 'triune_groups_repairing{job="triune", instance="a"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneNoFaultTolerance"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneBackgroundWorkFailing"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneTrackingFailing"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneReplacedClusterRunning"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneFileUnreadable"}', values: 1x70}
+    promql_expr_test:
+      - eval_time: 70m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneStateRepairing", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneNoFaultTolerance", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneBackgroundWorkFailing", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneTrackingFailing", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneReplacedClusterRunning", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneFileUnreadable", job="triune", instance="a"}'}

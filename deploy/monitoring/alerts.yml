@@ -3,6 +3,8 @@
 # Each cluster is one job, and the job's name contains "triune". The name keeps these rules away from other programs
 # that have `up` or etcd's metrics. What concerns a whole cluster is one alert without an instance, so that it
 # continues when the leader changes.
+#
+# `triune status` reports the same conditions as problems. console/src/alerts.rs says how to add one.
 groups:
   - name: triune
     rules:
@@ -63,6 +65,36 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is partitioned from the leader, or is over a minute behind it."
           runbook: docs/operating/monitoring.md#triunememberbehind
+
+      - alert: TriuneStateRepairing
+        expr: triune_groups_repairing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} has lost a state file, and waits for a snapshot."
+          runbook: docs/operating/monitoring.md#triunestaterepairing
+
+      - alert: TriuneNoFaultTolerance
+        expr: min by (job) (triune_problems{alert="TriuneNoFaultTolerance"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has too few voters to tolerate the loss of a member."
+          runbook: docs/operating/monitoring.md#triunenofaulttolerance
+
+      # Defaults that are derived from the memory budget may differ. The wait covers a rolling change.
+      - alert: TriuneSettingsDiffer
+        expr: |
+          count by (job) (
+            count by (job, setting) (count by (job, setting, value) (triune_setting_info)) > 1
+            and on (job, setting) triune_setting_info{derived="false"}
+          )
+          or max by (job) (triune_problems{alert="TriuneSettingsDiffer"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The members of {{ $labels.job }} have different settings."
+          runbook: docs/operating/monitoring.md#triunesettingsdiffer
 
       - alert: TriuneGroupDegraded
         expr: max by (job) (triune_groups_degraded) > 0
@@ -182,6 +214,15 @@ groups:
           summary: "An object in the bucket of {{ $labels.job }} is missing or corrupt."
           runbook: docs/operating/monitoring.md#triuneobjectlost
 
+      # A failure counts for two minutes.
+      - alert: TriuneBackgroundWorkFailing
+        expr: max by (job) (max_over_time(triune_problems{alert="TriuneBackgroundWorkFailing"}[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Background work of {{ $labels.job }} keeps failing."
+          runbook: docs/operating/monitoring.md#triunebackgroundworkfailing
+
       # Scripts and tracked keys are evicted at their limits, so it is normal for those two to be full.
       - alert: TriuneLimitNear
         expr: max by (job, limit) (triune_limit_used{limit!~"cache.(script|tracking)_bytes_max"} / triune_limit_max) > 0.8
@@ -209,6 +250,14 @@ groups:
           summary: "{{ $labels.job }} has rejected {{ $value }} of the transactions of the source {{ $labels.source }}."
           runbook: docs/operating/monitoring.md#triunesourcerejections
 
+      - alert: TriuneTrackingFailing
+        expr: max by (job) (triune_problems{alert="TriuneTrackingFailing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A source of {{ $labels.job }} has a problem with a tracked table."
+          runbook: docs/operating/monitoring.md#triunetrackingfailing
+
       # A member that is partitioned has stale state, so use the minimum.
       - alert: TriuneArchiveBehind
         expr: min by (job) (triune_archive_age_seconds) > 60
@@ -225,6 +274,14 @@ groups:
         annotations:
           summary: "Restores and standbys do not use the archive of {{ $labels.job }}."
           runbook: docs/operating/monitoring.md#triunearchivenotcurrent
+
+      - alert: TriuneReplacedClusterRunning
+        expr: max by (job) (triune_problems{alert="TriuneReplacedClusterRunning"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster that {{ $labels.job }} has replaced is still running."
+          runbook: docs/operating/monitoring.md#triunereplacedclusterrunning
 
       - alert: TriuneArchiveGap
         expr: max by (job) (triune_archive_gaps) > max by (job) (triune_archive_gaps offset 1h)
@@ -256,6 +313,14 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} of {{ $labels.job }} is off by {{ $value | humanizeDuration }}."
           runbook: docs/operating/monitoring.md#triuneclockskew
+
+      - alert: TriuneFileUnreadable
+        expr: max by (job, instance) (triune_problems{alert="TriuneFileUnreadable"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot read a file of its settings, and would fail to restart."
+          runbook: docs/operating/monitoring.md#triunefileunreadable
 
       - alert: TriuneCertificateUnusable
         expr: triune_tls_reload_failed > 0

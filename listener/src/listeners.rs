@@ -132,6 +132,11 @@ impl Listeners {
         &self.requests
     }
 
+    /// Returns the certificates of all ports.
+    pub const fn certificates(&self) -> &Arc<Certificates> {
+        &self.certificates
+    }
+
     /// Returns `https` if the ports use TLS, and otherwise `http`.
     pub fn scheme(&self) -> &'static str {
         if self.certificates.covers_clients() { "https" } else { "http" }

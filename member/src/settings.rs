@@ -130,7 +130,7 @@ pub struct Key {
     pub help: &'static str,
     /// What a help page calls the value. Empty for a count or a boolean.
     pub value_name: &'static str,
-    /// All members should have the same value, so a new member copies it from its cluster.
+    /// All members should have the same value, so `triune status` compares it.
     pub is_shared: bool,
     /// The setting says where one member is, or names its files. Members in one process cannot take it from one flag.
     pub is_per_member: bool,

@@ -19,10 +19,10 @@ triune_member::settings! {
         /// Default number of partitions per topic
         partitions_default: i32 = partitions, shared("mq.partitions_default", "mq-partitions-default", "1");
         /// Create topics automatically on first use by a Kafka client or a transaction
-        auto_create_topics: bool = boolean, local("mq.auto_create_topics", "mq-auto-create-topics", "true");
+        auto_create_topics: bool = boolean, shared("mq.auto_create_topics", "mq-auto-create-topics", "true");
         /// How long a new classic consumer group waits for more members before its first rebalance
         initial_rebalance_delay: Duration = rebalance_delay,
-            local("mq.initial_rebalance_delay", "mq-initial-rebalance-delay", "0").named("DURATION");
+            shared("mq.initial_rebalance_delay", "mq-initial-rebalance-delay", "0").named("DURATION");
         /// Availability zone or rack of this member. Voters are spread across zones, and Kafka consumers with a
         /// matching client.rack fetch from this member
         zone: Option<String> = zone, local("node.zone", "zone", "").named("NAME").per_member();

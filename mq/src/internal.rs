@@ -20,6 +20,7 @@ pub use crate::queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use crate::queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
 pub use crate::queue::{Append, Appended, share, tier};
 pub use crate::settings::{BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
+pub use crate::tasks::{BUCKET_FAILS, OBJECT_LOST, corrupt_chunks};
 
 /// The inspector, through which the console reads topics.
 pub mod api {

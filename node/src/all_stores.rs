@@ -18,9 +18,10 @@ use triune_member::recovery::restore::is_promotion;
 
 use crate::admin::api::AdminApi;
 use crate::admin::metrics::placement::PlacementMetrics;
+use crate::admin::metrics::problems::ProblemMetrics;
 use crate::backup::serve::SnapshotService;
 use crate::commit::Commits;
-use crate::config::{Listener, Resolved};
+use crate::config::{self, Listener, Resolved};
 use crate::sources;
 
 /// What the ports and the application gain from a member that has all stores.
@@ -47,11 +48,14 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     }
     cache.set_commits(Arc::clone(&commits) as _);
 
-    let console = Console::add(host, listeners, cache, commits.sources.clone(), commits.metrics.clone());
+    let configuration = config::for_console(config);
+    let settings = configuration.shared.clone();
+    let console = Console::add(host, listeners, cache, commits.sources.clone(), commits.metrics.clone(), configuration);
     if !config.sources.is_empty() {
         console.watch_sources(host);
     }
     listeners.collectors().add(Arc::new(PlacementMetrics(console.clone())));
+    listeners.collectors().add(Arc::new(ProblemMetrics { console: console.clone(), settings }));
     let admin = AdminApi {
         logins: listeners.logins().clone(),
         console,

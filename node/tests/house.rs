@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
+#[path = "house/alerts.rs"]
+mod alerts;
 #[path = "house/markdown.rs"]
 mod markdown;
 #[path = "house/settings.rs"]

@@ -18,7 +18,7 @@ triune_member::settings! {
         /// Memory limit of the cache: a size or a percentage of --memory-budget; 0 means no limit
         maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
         /// Eviction policy: noeviction, allkeys-lru, volatile-lru or another Redis policy. It covers all databases, so an
-        /// allkeys policy can evict jobs and locks. Must match on all members
+        /// allkeys policy can evict jobs and locks
         maxmemory_policy: Policy = policy,
             shared("cache.maxmemory_policy", "maxmemory-policy", "noeviction").named("POLICY");
         /// Maximum size of a command, a transaction or a script's writes, 2MiB to 128MiB
@@ -28,7 +28,7 @@ triune_member::settings! {
         /// more than the slowest cache fill takes; 0 disables this
         invalidation_window: Duration = duration,
             shared("cache.invalidation_window", "cache-invalidation-window", "10s").named("DURATION");
-        /// Keyspace notification classes, as in Redis, such as Ex or KEA. Must match on all members
+        /// Keyspace notification classes, as in Redis, such as Ex or KEA
         notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
     }

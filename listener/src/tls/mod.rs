@@ -72,6 +72,14 @@ impl Certificates {
             || self.peers.as_deref().is_some_and(Reloading::is_stale)
     }
 
+    /// Reads the files, and says why they are unusable if they have changed. A start would fail with that error. This can
+    /// block.
+    pub fn error_of_files(&self) -> Option<String> {
+        let of_clients = self.clients.as_deref().and_then(Reloading::error_of_files);
+        let error = of_clients.or_else(|| self.peers.as_deref().and_then(Reloading::error_of_files))?;
+        Some(format!("{:#}", anyhow::Error::new(error)))
+    }
+
     /// Returns the dates of the certificates in use, each with the name of its setting in the section `tls`.
     pub fn validities(&self) -> Vec<(&'static str, Validity)> {
         let clients = self.clients.iter().flat_map(|clients| clients.validities());

@@ -61,6 +61,13 @@ impl<S: Source> Reloading<S> {
         self.state.lock().has_failed
     }
 
+    /// Reads the files, and checks them if they are not those in use. This can block.
+    pub(super) fn error_of_files(&self) -> Option<TlsError> {
+        let files = Files::read(self.source.paths());
+        let is_in_use = files == self.state.lock().in_use;
+        if is_in_use { None } else { self.source.build(&files).err() }
+    }
+
     /// Reads the files, and rebuilds the configuration if they have changed. This can block.
     pub(super) fn poll(&self) {
         let files = Files::read(self.source.paths());

@@ -23,11 +23,13 @@ pub(crate) mod tier;
 
 use std::sync::Arc;
 
+use triune_member::MemberClient;
 use triune_member::host::Host;
 use triune_member::system::ClientAddrs;
 
 pub(crate) use self::bucket::BucketStats;
 use self::bucket::Client;
+pub use self::bucket::{BUCKET_FAILS, OBJECT_LOST};
 use self::repair::Repair;
 use self::shell::{Shell, directory_id};
 use crate::RepairStats;
@@ -87,5 +89,12 @@ pub(crate) fn add_store(host: &mut Host, settings: &Settings) -> Tasks {
         ..limits
     });
     let scrub_interval = host.settings().storage.scrub_interval;
-    Tasks { repair: Repair::start(host, scrub_interval), bucket }
+    let repair = Repair::start(host, scrub_interval);
+    host.member_client().add_extension(repair.clone());
+    Tasks { repair, bucket }
+}
+
+/// Returns how many of the member's chunks of records are corrupt and not repaired yet.
+pub fn corrupt_chunks(member_client: &MemberClient) -> u64 {
+    member_client.extension::<Repair>().map_or(0, |repair| repair.stats().corrupt)
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use triune_console::{Cluster, Member, Role};
+use triune_console::{Cluster, Member, Restart, Role};
 
 use super::admin::AdminClient;
 use super::client::Target;
@@ -15,12 +15,14 @@ use super::table::Table;
 use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
-#[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable. See also --check.")]
+#[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable.\n\n\
+    With --check it is 0 if there is no problem, 3 if there are only warnings, and 4 if a restart is unsafe. After 0 and \
+    3, any one member can be restarted. It is 1 if the status cannot be read.")]
 pub(super) struct Options {
     /// Refresh every two seconds
     #[arg(long)]
     watch: bool,
-    /// Also exit with status 1 if any problem is listed
+    /// Let the exit status say whether there are problems, and whether a restart is safe
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// Print JSON, including recent events
@@ -37,9 +39,22 @@ pub(super) async fn run(options: Options) -> anyhow::Result<ExitCode> {
     }
     let cluster: Cluster = admin.get(path::STATUS).await?;
     print_line(&render(&cluster, &options)?);
+    Ok(if options.check { check(&cluster) } else { check_reachability(&cluster) })
+}
+
+fn check(cluster: &Cluster) -> ExitCode {
+    if !cluster.is_restart_safe() {
+        ExitCode::from(EXIT_RESTART_UNSAFE)
+    } else if cluster.problems.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(EXIT_WARNINGS)
+    }
+}
+
+fn check_reachability(cluster: &Cluster) -> ExitCode {
     let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|member| member.role != Role::Unreachable);
-    let fails_check = options.check && !cluster.problems.is_empty();
-    Ok(if is_whole && !fails_check { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Prints the status until stdout is closed. A failed request is only reported, because the member may come back.
@@ -66,5 +81,13 @@ fn render(cluster: &Cluster, options: &Options) -> serde_json::Result<String> {
     for problem in &cluster.problems {
         text += &format!("\n\n{} (reported by {})\n  {}", problem.text, problem.members.join(", "), problem.advice);
     }
+    let obstacles = cluster.problems.iter().filter(|problem| problem.restart != Restart::Safe);
+    let obstacles = Vec::from_iter(obstacles.map(|problem| problem.text.as_str()));
+    if !obstacles.is_empty() {
+        text += &format!("\n\nA restart is unsafe: {}.", obstacles.join("; "));
+    }
     Ok(text)
 }
+
+const EXIT_WARNINGS: u8 = 3;
+const EXIT_RESTART_UNSAFE: u8 = 4;

@@ -23,6 +23,11 @@ pub(super) fn defaults(budget: Option<MemoryBudget>) -> Vec<(&'static str, Strin
     lowered.chain([(SETTING, whole_mib(budget.0))]).collect()
 }
 
+/// Whether the default of this setting depends on the budget.
+pub(super) fn is_scaled(path: &str) -> bool {
+    SCALED.iter().any(|(scaled, _)| *scaled == path)
+}
+
 /// Returns the value of a limit that has no setting.
 pub(super) fn internal_limit(limit: &Limit, budget: MemoryBudget) -> u64 {
     let scaled = SCALED.iter().find(|(name, _)| *name == limit.name);

@@ -100,7 +100,6 @@ impl Resolved {
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
-    #[cfg(feature = "cli")]
     pub(crate) fn settings(&self) -> &[Setting] {
         &self.settings
     }

@@ -35,10 +35,10 @@ impl fmt::Display for SourceUrl {
     }
 }
 
-/// The setting `--source`. It is not shared, because `triune member add` prints the shared settings.
+/// The setting `--source`. The members compare only the names of their sources.
 pub(super) const KEY: Key = Key {
-    help: "SQL database whose outbox to apply, such as shop=postgres://triune@db/shop. Can be repeated, and must \
-           match on all members. With authentication, its writes have the permissions of the Triune user NAME",
+    help: "SQL database whose outbox to apply, such as shop=postgres://triune@db/shop. Can be repeated. With \
+           authentication, its writes have the permissions of the Triune user NAME",
     ..local("source.urls", "source", "").named("NAME=URL")
 };
 

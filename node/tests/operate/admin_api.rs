@@ -80,7 +80,7 @@ fn a_bad_request_gets_a_json_error_and_changes_nothing() {
 }
 
 #[test]
-fn every_request_needs_the_role_root() {
+fn every_request_needs_its_role() {
     let mut cluster = Cluster::prepare(SERVER);
     let file = cluster.dir().join("password");
     std::fs::write(&file, "secret").unwrap();
@@ -98,13 +98,17 @@ fn every_request_needs_the_role_root() {
     etcd_call("user/add", &token, json!({ "name": "watcher", "password": "eyes" }));
     etcd_call("role/add", &token, json!({ "name": "monitor" }));
     etcd_call("user/grant", &token, json!({ "user": "watcher", "role": "monitor" }));
+    etcd_call("user/add", &token, json!({ "name": "nobody", "password": "eyes" }));
 
     let basic = |login: &str| format!("{JSON}Authorization: Basic {}\r\n", BASE64_STANDARD.encode(login));
     let reads = READS.map(|path| format!("GET /api/{path}"));
     let changes = CHANGES.map(|path| format!("POST /api/{path}"));
     for line in reads.iter().chain(&changes) {
         assert_eq!(request(admin, line, JSON, "").0, 401, "{line}");
-        assert_eq!(request(admin, line, &basic("watcher:eyes"), "").0, 403, "{line}");
+        let is_in_console = ["GET /api/status", "GET /api/groups"].contains(&line.as_str());
+        let expected = if is_in_console { 200 } else { 403 };
+        assert_eq!(request(admin, line, &basic("watcher:eyes"), "").0, expected, "{line}");
+        assert_eq!(request(admin, line, &basic("nobody:eyes"), "").0, 403, "{line}");
         assert_eq!(request(etcd, line, &basic("root:secret"), "").0, 404, "{line} on the etcd port");
     }
     for line in &reads {
@@ -114,7 +118,8 @@ fn every_request_needs_the_role_root() {
     assert_eq!(request(admin, "GET /api/status", &basic("root:wrong"), "").0, 401);
 
     let status = |user: &str| triune(&[&"status", &"--endpoints", etcd, &"--user", &user]);
-    assert!(status("watcher:eyes").unwrap_err().contains("requires the root role"));
+    assert!(status("nobody:eyes").unwrap_err().contains("requires the role monitor or root"));
+    assert!(status("watcher:eyes").unwrap().contains("is led by m0"));
     assert!(status("root:secret").unwrap().contains("is led by m0"));
 }
 

@@ -58,6 +58,7 @@ mod rewind;
 mod single_sign_on;
 mod slots;
 mod sources;
+mod status;
 mod tls;
 mod traces;
 mod users;

@@ -195,7 +195,7 @@ impl<Io: CoordinatorIo> Coordinator<Io> {
         let was_down = manifest.key.is_restorable() && self.status.get().is_some_and(|it| it.current_at_ms == 0);
         if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
             tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
-            self.io.record_failure(GAP);
+            self.io.record_failure(ARCHIVE_GAP);
         }
         chain.on_put(manifest);
         Ok(())
@@ -450,7 +450,8 @@ const NOT_CURRENT_INTERVAL: Duration = Duration::from_secs(2);
 
 const NO_CUT: &str = "a group has no leader, or its leader timed out";
 // The problems that `triune status` shows.
-const GAP: &str = "The archive has a gap; see `triune archive list`";
+/// The [failure](crate::MemberClient::record_failure) that is recorded when a gap begins.
+pub const ARCHIVE_GAP: &str = "The archive has a gap; see `triune archive list`";
 const OBJECTS_LOST: &str = "Objects are missing from the archive; check the bucket's lifecycle rules";
 const BASE_FAILS: &str = "A base snapshot cannot be uploaded to the archive";
 const PRUNE_FAILS: &str = "Old objects cannot be deleted from the archive";

@@ -34,6 +34,7 @@ use triune_storage::bucket::{self, ObjectStore};
 use triune_storage::{Disk, DiskError, OpenMode, WalReader};
 use triune_transport::{Channel, ClusterId, Nanos, ServiceId};
 
+pub use self::coordinator::ARCHIVE_GAP;
 use self::coordinator::Coordinator;
 pub use self::settings::ArchiveSettings;
 use self::shell::MemberIo;
@@ -174,9 +175,6 @@ impl Archiver {
         if status.lag_ms_max == 0 {
             return own;
         }
-        if own == Nanos::ZERO {
-            self.member_client.record_failure(NO_LAG_MAX);
-        }
         own.min(Nanos::from_millis(status.lag_ms_max))
     }
 
@@ -288,7 +286,5 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // The problems that `triune status` shows.
-const NO_LAG_MAX: &str =
-    "A member lacks the --archive-lag-max of its leader, and would keep accepting writes without the bucket";
 const FENCED: &str =
     "A promotion was attempted; if it still pauses this cluster, repeat `triune promote` or run it with --abort";

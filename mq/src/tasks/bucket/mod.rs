@@ -323,7 +323,7 @@ impl State {
     /// Counts and logs a failed request.
     fn fail(&mut self, message: &'static str, key: &str, fault: &ObjectError) {
         self.stats.errors += 1;
-        self.problems.insert(FAILS);
+        self.problems.insert(BUCKET_FAILS);
         let cause = if let ObjectError::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
         if self.may_log(message) {
             tracing::error!(key, cause, "{message}");
@@ -375,9 +375,11 @@ static POOL: LazyLock<Runtime> = LazyLock::new(|| {
 });
 
 // The problems that `triune status` shows.
-const FAILS: &str = "Bucket requests are failing, or --mq-bucket is missing";
+/// The failure that the queue records with its member when a request to the bucket fails.
+pub const BUCKET_FAILS: &str = "Bucket requests are failing, or --mq-bucket is missing";
 const HANGS: &str = "An upload or another request to the bucket is stalled";
-const OBJECT_LOST: &str = "An object in the bucket is missing or corrupt";
+/// The failure that the queue records with its member when it cannot read an object.
+pub const OBJECT_LOST: &str = "An object in the bucket is missing or corrupt";
 const WRONG_BUCKET: &str = "The members do not all see the bucket that has the cluster's objects";
 const COPIED: &str = "The cluster's disks were copied, so its older objects in the bucket will never be deleted";
 

@@ -1,7 +1,7 @@
-//! Authorizes requests to the admin API. A handler takes a [`Root`], and a change also a [`Body`]; these extractors
+//! Authorizes requests to the admin API. A handler takes a [`Root`] or a [`Monitor`], and a change also a [`Body`]; these extractors
 //! make all checks, so a handler cannot forget one.
 //!
-//! 1. While authentication is on, the client needs the role `root`. It logs in as for the console: with HTTP basic
+//! 1. While authentication is on, the client needs the role `root`, or `monitor` for what the console shows to that role. It logs in as for the console: with HTTP basic
 //!    authentication, a token of the etcd port or of the issuer, or a client certificate.
 //! 2. A web page cannot cause a change. A browser adds its stored password or certificate to any request, so the login
 //!    alone would not prevent that.
@@ -35,31 +35,66 @@ impl FromRequestParts<AdminApi> for Root {
     type Rejection = ApiError;
 
     async fn from_request_parts(request: &mut Parts, api: &AdminApi) -> Result<Self, ApiError> {
-        let client = http::client(&request.extensions).expect("the listener adds the client");
-        let etcd_ip = api.etcd_addr.map(|addr| addr.ip());
-        if api.is_unprotected && !is_admitted_unprotected(client.remote.ip(), client.local.ip(), etcd_ip) {
-            return Err(forbidden(
-                "without TLS and authentication, the admin API serves only clients on the member's machine, or at the IP address \
-                 of the etcd port",
-            ));
-        }
-        if request.method == Method::POST {
-            reject_web_pages(&request.headers)?;
-        }
-
-        let visitor = Visitor::identify(&api.logins, request).await?;
-        // Another site's page can point its own host name at this port (DNS rebinding), and then read the responses.
-        if visitor.may_be_rebound(request) {
-            return Err(forbidden("with authentication disabled, address the admin API as localhost or by IP address"));
-        }
-        AuditContext::of(&request.extensions).lock().user = visitor.principal.name.clone();
-        let root = Self { api: api.clone(), principal: visitor.principal };
-        root.check_permissions()?;
-        Ok(root)
+        let visitor = identify(request, api).await?;
+        Self::admit(api.clone(), visitor)
     }
 }
 
+/// A client that may see the names and counts of the whole cluster.
+pub(super) struct Monitor {
+    pub(super) api: AdminApi,
+    visitor: Visitor,
+}
+
+impl FromRequestParts<AdminApi> for Monitor {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, api: &AdminApi) -> Result<Self, ApiError> {
+        let visitor = identify(request, api).await?;
+        if !visitor.may_monitor() {
+            return Err(forbidden("this request requires the role monitor or root"));
+        }
+        Ok(Self { api: api.clone(), visitor })
+    }
+}
+
+impl Monitor {
+    /// Fails unless the client has the role `root` too.
+    pub(super) fn into_root(self) -> Result<Root, ApiError> {
+        Root::admit(self.api, self.visitor)
+    }
+}
+
+/// Makes all checks but that of the role.
+async fn identify(request: &Parts, api: &AdminApi) -> Result<Visitor, ApiError> {
+    let client = http::client(&request.extensions).expect("the listener adds the client");
+    let etcd_ip = api.etcd_addr.map(|addr| addr.ip());
+    if api.is_unprotected && !is_admitted_unprotected(client.remote.ip(), client.local.ip(), etcd_ip) {
+        return Err(forbidden(
+            "without TLS and authentication, the admin API serves only clients on the member's machine, or at the IP address \
+             of the etcd port",
+        ));
+    }
+    if request.method == Method::POST {
+        reject_web_pages(&request.headers)?;
+    }
+
+    let visitor = Visitor::identify(&api.logins, request).await?;
+    // Another site's page can point its own host name at this port (DNS rebinding), and then read the responses.
+    if visitor.may_be_rebound(request) {
+        return Err(forbidden("with authentication disabled, address the admin API as localhost or by IP address"));
+    }
+    AuditContext::of(&request.extensions).lock().user = visitor.principal.name.clone();
+    Ok(visitor)
+}
+
 impl Root {
+    fn admit(api: AdminApi, visitor: Visitor) -> Result<Self, ApiError> {
+        let root = Self { api, principal: visitor.principal };
+        root.check_permissions()?;
+        Ok(root)
+    }
+
     pub(super) fn member_client(&self) -> &MemberClient {
         self.api.logins.member_client()
     }

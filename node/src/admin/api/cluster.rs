@@ -7,13 +7,13 @@ use triune_member::api::Call;
 use triune_member::calls;
 use triune_member::system::{MemberRecord, Op};
 
-use super::access::{Body, Root};
+use super::access::{Body, Monitor, Root};
 use super::error::{ApiError, ApiResult, Json};
 use super::types::{Empty, MemberRelease, Name, Upgrade};
 
 /// Polls all members for their state. This needs no leader.
-pub(super) async fn status(root: Root) -> Json<Cluster> {
-    let cluster = root.api.console.cluster().await;
+pub(super) async fn status(monitor: Monitor) -> Json<Cluster> {
+    let cluster = monitor.api.console.cluster().await;
     Json(Cluster::clone(&cluster))
 }
 

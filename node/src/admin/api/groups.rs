@@ -13,21 +13,22 @@ use triune_member::api::Call;
 use triune_member::placement::Throttle;
 use triune_transport::{GroupId, NodeId};
 
-use super::access::{Body, Root};
+use super::access::{Body, Monitor, Root};
 use super::error::{ApiError, ApiResult, Json};
 use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetThrottle};
 
 /// Reads local state, which works without a leader, unless the query requests a linearizable read.
-pub(super) async fn list(root: Root, uri: Uri) -> ApiResult<Groups> {
+pub(super) async fn list(monitor: Monitor, uri: Uri) -> ApiResult<Groups> {
     match uri.query() {
-        None | Some("linearizable=false") => {}
+        None | Some("linearizable=false") => monitor.api.console.groups().await.map(Json).map_err(ApiError::of_read),
         Some("linearizable=true") => {
+            let root = monitor.into_root()?;
             root.await_member_table().await?;
             root.catch_up().await?;
+            local_groups(&root).await
         }
-        Some(_) => return Err(ApiError::bad_request("the only parameter is linearizable=true")),
+        Some(_) => Err(ApiError::bad_request("the only parameter is linearizable=true")),
     }
-    local_groups(&root).await
 }
 
 pub(super) async fn grow(root: Root, Body(request): Body<GrowGroups>) -> ApiResult<Groups> {

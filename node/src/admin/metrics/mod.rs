@@ -1,6 +1,7 @@
 //! The metrics that this crate adds to those of the member's [`Exporter`](triune_listener::Exporter).
 
 pub(crate) mod placement;
+pub(crate) mod problems;
 mod process;
 
 use triune_listener::metrics::{Collector, MemberStatus, Page};

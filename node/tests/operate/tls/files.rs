@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use super::pki::{Ca, Leaf};
 use super::{PING, Secured, assert_contains};
 use crate::harness::until_async;
+use crate::status::{RESTART_UNSAFE, await_check};
 
 #[tokio::test]
 async fn changed_files_are_used_once_they_are_valid_and_connections_stay_open() {
@@ -51,6 +52,21 @@ async fn changed_files_are_used_once_they_are_valid_and_connections_stay_open() 
     assert_contains(metrics(&new_ca), r#"triune_tls_not_after_seconds{file="peer_cert"} 4102444800"#);
     assert!(new_ca.connect(redis, Some(&client), &[]).ask(PING).is_err(), "the old CA is still trusted");
     assert_contains(open.ask(PING).unwrap(), "PONG");
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_that_peers_would_reject_makes_a_restart_unsafe() {
+    let member = Secured::prepare(&[]).start_alone().await;
+    let trust = ["--cacert", "ca"];
+    await_check(&member.cluster, &trust, 0);
+
+    member.install("member", &member.ca.server_only());
+    let text = await_check(&member.cluster, &trust, RESTART_UNSAFE);
+    assert_contains(&text, "Do not restart the member");
+    assert_contains(&text, "would reject");
+
+    member.install("member", &member.ca.member());
+    await_check(&member.cluster, &trust, 0);
 }
 
 #[test]

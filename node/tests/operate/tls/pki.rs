@@ -6,7 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, StreamOwned};
@@ -40,6 +40,14 @@ impl Ca {
 
     pub fn expired(&self) -> Leaf {
         self.issue(&["127.0.0.1", "triune-member"], 2001)
+    }
+
+    /// A member's certificate without `clientAuth`, as public CAs issue them.
+    pub fn server_only(&self) -> Leaf {
+        let mut params = CertificateParams::new(["127.0.0.1", "triune-member"].map(String::from)).unwrap();
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        let key = KeyPair::generate().unwrap();
+        Leaf { cert: params.signed_by(&key, &self.0).unwrap(), key }
     }
 
     pub fn issue(&self, hosts: &[&str], expiry_year: i32) -> Leaf {

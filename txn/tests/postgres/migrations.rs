@@ -82,7 +82,7 @@ async fn forced_row_security_hides_no_change_and_fails_no_write() {
     .await;
 }
 
-/// PostgreSQL 18 has virtual columns.
+/// PostgreSQL 18.6 raises an internal error when a trigger reads a virtual column of its transition table.
 #[tokio::test]
 async fn a_stored_generated_column_gives_its_key_and_a_virtual_one_is_reported() {
     check(
@@ -90,7 +90,7 @@ async fn a_stored_generated_column_gives_its_key_and_a_virtual_one_is_reported()
         INSERT INTO t VALUES (2);
         > INVALIDATE k4
         SELECT CASE WHEN :SERVER_VERSION_NUM < 180000 THEN 'STORED' ELSE 'VIRTUAL' END AS kind \gset
-        ALTER TABLE t DROP g, ADD g int GENERATED ALWAYS AS (id * 2) :kind; UPDATE t SET id = 3;
+        ALTER TABLE t DROP g, ADD g int GENERATED ALWAYS AS (id * 2) :kind; INSERT INTO t VALUES (3), (4); DELETE FROM t WHERE id = 3;
         SELECT (state = 'ok') = (:'kind' = 'STORED') FROM triune.tracked;
         = t"#,
     )

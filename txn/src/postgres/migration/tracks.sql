@@ -35,22 +35,35 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     -- The placeholders are 1 the database, 2 the key, 3 the key of OLD and 4 the key of NEW.
     -- No block with an EXCEPTION clause writes, so none takes a transaction id. Many of those would slow down the server.
-    -- The PERFORM only checks that the columns exist. OFFSET 0 keeps a key from being computed again for its length.
     for_statements constant text := $body$
         #variable_conflict use_column
+        DECLARE
+            old_key bytea;
+            new_key bytea;
+            is_bulk boolean := false;
         BEGIN
             BEGIN
-                PERFORM FROM changed_rows WHERE false AND %2$s IS NULL;
-            EXCEPTION WHEN undefined_column THEN
-                PERFORM triune.warn_of_track(TG_RELID, SQLERRM);
-                RETURN NULL;
+                SELECT %2$s INTO STRICT new_key FROM changed_rows;
+                IF TG_OP = 'UPDATE' THEN
+                    SELECT %2$s INTO old_key FROM previous_rows;
+                END IF;
+            EXCEPTION
+                WHEN no_data_found THEN
+                    RETURN NULL;
+                WHEN too_many_rows THEN
+                    is_bulk := true;
+                WHEN OTHERS THEN
+                    PERFORM triune.warn_of_track(TG_RELID, SQLERRM);
+                    RETURN NULL;
             END;
-            IF TG_OP = 'UPDATE' THEN
+            IF NOT is_bulk THEN
+                PERFORM triune.append_keys(%1$s, old_key, new_key);
+            ELSIF TG_OP = 'UPDATE' THEN
                 INSERT INTO triune.calls (db, invalidates, args) SELECT %1$s, true, ARRAY['INVALIDATE', key]
-                FROM (SELECT %2$s FROM previous_rows UNION SELECT %2$s FROM changed_rows OFFSET 0) AS keys (key) WHERE length(key) < 999000;
+                FROM (SELECT %2$s FROM previous_rows UNION SELECT %2$s FROM changed_rows) AS keys (key) WHERE length(key) < 999000;
             ELSE
                 INSERT INTO triune.calls (db, invalidates, args) SELECT %1$s, true, ARRAY['INVALIDATE', key]
-                FROM (SELECT DISTINCT %2$s FROM changed_rows OFFSET 0) AS keys (key) WHERE length(key) < 999000;
+                FROM (SELECT DISTINCT %2$s FROM changed_rows) AS keys (key) WHERE length(key) < 999000;
             END IF;
             RETURN NULL;
         END $body$;
@@ -60,19 +73,19 @@ DECLARE
             new_key bytea;
         BEGIN
             BEGIN
-                old_key := %3$s;
-                new_key := %4$s;
-            EXCEPTION
-                WHEN undefined_column THEN
-                    PERFORM triune.warn_of_track(TG_RELID, SQLERRM);
-                    RETURN NULL;
-                -- After ALTER COLUMN TYPE, a session keeps its plans for the old type.
-                WHEN datatype_mismatch THEN
+                BEGIN
+                    old_key := %3$s;
+                    new_key := %4$s;
+                EXCEPTION WHEN datatype_mismatch THEN
+                    -- After ALTER COLUMN TYPE, a session keeps its plans for the old type.
                     EXECUTE 'SELECT ' || %2$L || ' FROM (SELECT ($1).*) AS changed' INTO old_key USING OLD;
                     EXECUTE 'SELECT ' || %2$L || ' FROM (SELECT ($1).*) AS changed' INTO new_key USING NEW;
+                END;
+            EXCEPTION WHEN OTHERS THEN
+                PERFORM triune.warn_of_track(TG_RELID, SQLERRM);
+                RETURN NULL;
             END;
-            INSERT INTO triune.calls (db, invalidates, args) SELECT %1$s, true, ARRAY['INVALIDATE', key]
-            FROM unnest(ARRAY[old_key, nullif(new_key, old_key)]) AS key WHERE length(key) < 999000;
+            PERFORM triune.append_keys(%1$s, old_key, new_key);
             RETURN NULL;
         END $body$;
     body constant text := format(CASE WHEN is_for_rows THEN for_rows ELSE for_statements END, database,
@@ -118,7 +131,18 @@ CREATE OR REPLACE FUNCTION triune.lock_track_functions() RETURNS void LANGUAGE s
     SELECT pg_advisory_xact_lock('pg_namespace'::regclass::integer, 'triune_tracks'::regnamespace::integer)
 $$;
 
--- A migration has renamed or dropped a column of the template. The write must still succeed.
+-- Records the keys of one row. A longer key would not fit into a call, and must not fail the write.
+CREATE OR REPLACE FUNCTION triune.append_keys(database integer, old_key bytea, new_key bytea) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF length(old_key) < 999000 AND old_key IS DISTINCT FROM new_key THEN
+        INSERT INTO triune.calls (db, invalidates, args) VALUES (database, true, ARRAY['INVALIDATE', old_key]);
+    END IF;
+    IF length(new_key) < 999000 THEN
+        INSERT INTO triune.calls (db, invalidates, args) VALUES (database, true, ARRAY['INVALIDATE', new_key]);
+    END IF;
+END $$;
+
+-- A migration has renamed or replaced a column of the template. The write must still succeed.
 CREATE OR REPLACE FUNCTION triune.warn_of_track(relation regclass, problem text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     RAISE WARNING 'triune: cannot invalidate the cache keys of %, because %; see triune.tracked', relation, problem;

@@ -1,20 +1,26 @@
-//! The pages of consumer groups: the list with their lag, and one with its members and offsets.
+//! The pages of consumer groups and share groups: the list with their lag, and one with its members and offsets.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
+use tokio::time::{Instant, timeout_at};
+use triune_mq::internal::api::Inspector;
 use triune_mq::internal::consumer_group::{
-    ConsumerGroupDescription, ConsumerGroupLag, MemberDescription, PartitionLag,
+    ConsumerGroupDescription, ConsumerGroupLag, LagReport, MemberDescription, PartitionLag,
 };
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
 use super::request::{Failure, Page, PageRequest, ROWS_MAX, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, optional, stats, table};
-use crate::text::{count, preview};
+use crate::text::{count, duration, preview};
+
+/// The age in ms of the oldest unread record, by topic and partition.
+type Ages<'a> = BTreeMap<(&'a str, i32), u64>;
 
 pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
@@ -26,6 +32,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
         let rows = groups.iter().map(|group| {
             [
                 consumer_group_link(&group.id),
+                kind(group).render(),
                 count(lag(group)).render(),
                 group.members.render(),
                 group.topics.len().render(),
@@ -33,7 +40,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
         });
         Ok(html! {
             (truncation(&report))
-            (table("consumer-groups", [Name("Consumer group"), Number("Lag"), Number("Members"), Number("Topics")], rows))
+            (table("consumer-groups", [Name("Consumer group"), Name("Type"), Number("Lag"), Number("Members"), Number("Topics")], rows))
             @if groups.is_empty() { p.dim { "No consumer groups." } }
             (pager)
         })
@@ -56,7 +63,21 @@ async fn content(request: &PageRequest, id: &str) -> Result<Markup, Failure> {
     // The role `monitor` sees the offsets, but not the members.
     let description = inspector.describe_consumer_group(&request.visitor, id).await.map_err(Failure::from);
 
-    let mut summary = vec![("Lag", count(lag(group))), ("Members", count(group.members as u64))];
+    let partitions = by_lag(group);
+    let ages = ages(request, inspector, &report, &partitions).await;
+
+    let mut summary = vec![("Type", kind(group).to_owned()), ("Lag", count(lag(group)))];
+    if let Some(oldest) = ages.values().max() {
+        let is_exact = ages.len() == partitions.iter().filter(|(_, at)| at.lag > 0).count();
+        summary.push(("Age of the lag", format!("{}{}", if is_exact { "" } else { "≥ " }, duration(*oldest))));
+    }
+    if group.is_share_group {
+        let discarded = partitions.iter().map(|(_, at)| i128::from(at.discarded)).sum::<i128>();
+        summary.push(("Discarded records", count(discarded)));
+    }
+    summary.push(("Members", count(group.members as u64)));
+    // All members of a share group read all partitions.
+    let readers = description.as_ref().ok().filter(|_| !group.is_share_group).map_or(&[][..], |it| &it.members);
     if let Ok(ConsumerGroupDescription { state, assignor, .. }) = &description {
         summary.push(("State", state.clone()));
         summary.extend((!assignor.is_empty()).then(|| ("Assignor", preview(assignor.as_bytes()))));
@@ -68,8 +89,8 @@ async fn content(request: &PageRequest, id: &str) -> Result<Markup, Failure> {
             Ok(description) => (members(&description.members)),
             Err(failure) => (failure.markup()),
         }
-        h2 { "Committed offsets" }
-        (offsets(request, group, description.as_ref().map_or(&[], |description| &description.members)))
+        h2 { @if group.is_share_group { "Oldest unfinished offsets" } @else { "Committed offsets" } }
+        (offsets(request, &partitions, &ages, readers))
     })
 }
 
@@ -106,29 +127,61 @@ fn runs(partitions: &[i32]) -> String {
     Vec::from_iter(runs).join(", ")
 }
 
-/// Lists the partitions with the most lag first, each with the member that reads it.
-fn offsets(request: &PageRequest, group: &ConsumerGroupLag, members: &[MemberDescription]) -> Markup {
+/// Lists the partitions with the most lag first.
+fn by_lag(group: &ConsumerGroupLag) -> Vec<(&String, PartitionLag)> {
+    let all = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, *at)));
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|(_, at)| Reverse(at.lag));
+    all
+}
+
+/// Reads the ages of the first partitions that have lag. Each costs a read from the disk or the bucket.
+async fn ages<'a>(
+    request: &PageRequest,
+    inspector: &Inspector,
+    report: &LagReport,
+    partitions: &[(&'a String, PartitionLag)],
+) -> Ages<'a> {
+    let deadline = Instant::now() + AGES_TIMEOUT;
+    let mut ages = Ages::new();
+    for &(topic, at) in partitions.iter().filter(|(_, at)| at.lag > 0).take(AGES_MAX) {
+        // Retention may have passed the committed offset.
+        let stored = report.topics.iter().find(|(name, _)| name == topic).map(|(_, offsets)| offsets);
+        let start = stored.and_then(|offsets| offsets.get(at.partition as usize)).map_or(0, |offsets| offsets.start);
+        let age = inspector.age_ms(&request.visitor, topic, at.partition, at.committed.max(start));
+        let Ok(age_ms) = timeout_at(deadline, age).await else { break };
+        ages.extend(age_ms.map(|age_ms| ((topic.as_str(), at.partition), age_ms)));
+    }
+    ages
+}
+
+/// Shows each partition with the member that reads it.
+fn offsets(
+    request: &PageRequest,
+    all: &[(&String, PartitionLag)],
+    ages: &Ages<'_>,
+    members: &[MemberDescription],
+) -> Markup {
     let mut readers = BTreeMap::new();
     for member in members {
         for (topic, partitions) in &member.assignment {
             readers.extend(partitions.iter().map(|partition| ((topic, *partition), &member.client_id)));
         }
     }
-    let all = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, *at)));
-    let mut all = Vec::from_iter(all);
-    all.sort_by_key(|(_, at)| Reverse(at.lag));
-    let (shown, pager) = request.paginate(&all);
+    let (shown, pager) = request.paginate(all);
 
-    let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, lag })| {
+    let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, lag, .. })| {
         [
             topic_link(topic),
             partition.render(),
             html! { a href=(records_url(topic, partition, RecordsAt::Offset(committed))) { (count(committed)) } },
             count(lag).render(),
+            optional(ages.get(&(topic.as_str(), partition)).map(|age_ms| duration(*age_ms))),
             optional(readers.get(&(topic, partition)).map(|client_id| key(client_id.as_bytes()))),
         ]
     });
-    let columns = [Name("Topic"), Number("Partition"), Number("Committed offset"), Number("Lag"), Name("Consumer")];
+    let columns =
+        [Name("Topic"), Number("Partition"), Number("Offset"), Number("Lag"), Number("Age"), Name("Consumer")];
     html! {
         (table("offsets", columns, rows))
         @if all.is_empty() { p.dim { "No offsets." } }
@@ -139,3 +192,11 @@ fn offsets(request: &PageRequest, group: &ConsumerGroupLag, members: &[MemberDes
 fn lag(group: &ConsumerGroupLag) -> i128 {
     total_lag(group.topics.iter().flat_map(|(_, partitions)| partitions))
 }
+
+const fn kind(group: &ConsumerGroupLag) -> &'static str {
+    if group.is_share_group { "share" } else { "consumer" }
+}
+
+/// The most partitions for which a page reads the age of the lag.
+const AGES_MAX: usize = 32;
+const AGES_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,11 +17,11 @@ use triune_member::MemberClient;
 use triune_member::host::{Host, Relay};
 use triune_transport::{GroupId, NodeId, ServiceId};
 
-use crate::consumer_group::{self, ConsumerGroupReply, LagReport, Paged, next_page};
+use crate::consumer_group::{self, Backlog, ConsumerGroupReply, LagReport, Paged, next_page};
 use crate::store::TopicRanges;
 use crate::store::requests::{self, QueueCall, QueueRead};
 use crate::tasks::reads::finish;
-use crate::wire::DescribedGroup;
+use crate::wire::{DescribedGroup, DescribedShareGroup};
 use crate::{Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
 
 /// Reads any group, and serves the monitors of other members.
@@ -56,6 +56,9 @@ struct Request {
     /// Where the page of topics begins.
     #[prost(string, tag = "8")]
     first_topic: String,
+    /// Requests one page of share groups from this id on, instead of anything else.
+    #[prost(string, optional, tag = "9")]
+    first_share_group: Option<String>,
 }
 
 /// Where a read of records begins.
@@ -94,6 +97,8 @@ pub(super) struct Response {
     /// The first offset of the oldest open transaction, if the partition has one. A fetch returns nothing from there on.
     #[prost(int64, optional, tag = "7")]
     pub(super) open_from: Option<i64>,
+    #[prost(message, repeated, tag = "8")]
+    backlogs: Vec<Backlog>,
 }
 
 #[derive(Clone, Message)]
@@ -144,13 +149,14 @@ impl Monitor {
         let mut report = LagReport { topics, groups: consumer_groups, ..LagReport::default() };
 
         let groups = Vec::from_iter(std::iter::once(0).chain(layout.others()));
-        let replies =
-            join_all(groups.iter().map(|&group| all_pages(move |first| self.ranges_from(group, first)))).await;
+        let replies = join_all(groups.iter().map(|&group| self.backlogs_and_ranges(group))).await;
         let silent: BTreeSet<_> =
             groups.into_iter().zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
 
+        let (backlogs, ranges): (Vec<_>, Vec<_>) = replies.into_iter().flatten().unzip();
+        report.add_share_groups(backlogs.into_iter().flatten());
         let mut topics: BTreeMap<_, _> = report.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
-        for found in replies.into_iter().flatten().flatten() {
+        for found in ranges.into_iter().flatten() {
             if let Some(offsets) = topics.get_mut(&found.name) {
                 found.copy_to(offsets);
             }
@@ -172,6 +178,17 @@ impl Monitor {
     /// Returns the offsets of a topic in `group`.
     pub(super) async fn ranges(&self, group: u32, topic: String) -> Option<Vec<TopicRanges>> {
         Some(self.read(Request { group, topic: Some(topic), ..Request::default() }).await?.ranges)
+    }
+
+    /// Returns what `group` knows of all share groups, and the offsets of all its partitions.
+    async fn backlogs_and_ranges(&self, group: u32) -> Option<(Vec<Backlog>, Vec<TopicRanges>)> {
+        let backlogs = all_pages(|first| self.backlogs_from(group, first)).await?;
+        let ranges = all_pages(|first| self.ranges_from(group, first)).await?;
+        Some((backlogs, ranges))
+    }
+
+    async fn backlogs_from(&self, group: u32, first_id: String) -> Option<Vec<Backlog>> {
+        Some(self.read(Request { group, first_share_group: Some(first_id), ..Request::default() }).await?.backlogs)
     }
 
     /// Like [`Self::ranges`], for one page of topics.
@@ -200,6 +217,17 @@ impl Monitor {
         let reply = self.query_first_group(query).await?;
         let ConsumerGroupReply::Described(group) = reply else { return None };
         Some(group)
+    }
+
+    /// Describes a share group, if it exists.
+    pub(super) async fn share_group(&self, id: &str) -> Option<DescribedShareGroup> {
+        let query = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms);
+        self.query_first_group(query).await?.ok()
+    }
+
+    /// Returns the cluster's wall-clock time, as Unix time in ms.
+    pub(super) fn wall_time_ms(&self) -> u64 {
+        self.member_client.clock.now().wall_time_ms()
     }
 
     async fn read(&self, request: Request) -> Option<Response> {
@@ -258,8 +286,22 @@ async fn serve(member_client: Arc<MemberClient>, body: Bytes) -> Bytes {
 
 /// Serves a request from this member's replica.
 async fn respond(member_client: &MemberClient, request: Request) -> Option<Response> {
-    let Request { group, topic, partition, mut offset, time_ms, is_probe, sized_topics, first_topic } = request;
+    let Request {
+        group,
+        topic,
+        partition,
+        mut offset,
+        time_ms,
+        is_probe,
+        sized_topics,
+        first_topic,
+        first_share_group,
+    } = request;
     let served = Response { is_served: true, ..Response::default() };
+    if let Some(first_id) = first_share_group {
+        let query = requests::share_backlogs(first_id, member_client.clock.now().log_ms);
+        return Some(Response { backlogs: ask(member_client, group, query).await?, ..served });
+    }
     if !sized_topics.is_empty() {
         let sizes = ask(member_client, group, requests::partition_sizes(sized_topics)).await?;
         return Some(Response { sizes: sizes.into_iter().map(Sizes).collect(), ..served });

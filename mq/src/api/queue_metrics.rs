@@ -2,7 +2,7 @@
 //!
 //! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
 //! over all members count each series once. Every topic and consumer group has its totals. Only the series of single
-//! partitions are limited.
+//! partitions are limited. Share groups have the series of consumer groups, so one query or alert covers both.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -112,6 +112,7 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
     let mut offset_sums = Vec::new();
     let mut lags = Vec::new();
     let mut lag_sums = Vec::new();
+    let mut discarded = Vec::new();
     // Abandoned consumer groups lose their detail first.
     let (active, idle): (Vec<_>, Vec<_>) = report.groups.iter().partition(|group| group.members > 0);
     for consumer_group in active.into_iter().chain(idle) {
@@ -119,7 +120,7 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
         members.push(series(&[id], consumer_group.members as i64));
         for (topic, partitions) in &consumer_group.topics {
             let detailed = if detail.admits(partitions.len()) { partitions.as_slice() } else { &[] };
-            for PartitionLag { partition, committed, lag } in detailed {
+            for PartitionLag { partition, committed, lag, .. } in detailed {
                 let labels = [id, ("partition", &partition.to_string()), ("topic", topic)];
                 offsets.push(series(&labels, *committed));
                 lags.push(series(&labels, *lag));
@@ -127,6 +128,11 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
             let sum = |value: fn(&PartitionLag) -> i64| partitions.iter().map(value).fold(0, i64::saturating_add);
             offset_sums.push(series(&[id, ("topic", topic)], sum(|partition| partition.committed)));
             lag_sums.push(series(&[id, ("topic", topic)], sum(|partition| partition.lag)));
+            if consumer_group.is_share_group {
+                let count = partitions.iter().map(|partition| partition.discarded).fold(0, u64::saturating_add);
+                let labels = [("consumergroup", consumer_group.id.clone()), ("topic", topic.clone())];
+                discarded.push((labels, ConstCounter::new(count)));
+            }
         }
     }
 
@@ -135,6 +141,7 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
     page.family("kafka_consumergroup_current_offset_sum", "Sum of the committed offsets in a topic", offset_sums);
     page.family("kafka_consumergroup_lag", "Consumer group lag in a partition", lags);
     page.family("kafka_consumergroup_lag_sum", "Consumer group lag, summed over a topic's partitions", lag_sums);
+    page.family("triune_mq_discarded_records", "Records that a share group neither processed nor kept", discarded);
     detail.omitted
 }
 

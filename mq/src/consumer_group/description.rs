@@ -1,9 +1,9 @@
 //! The members of a consumer group with their partitions, for the console.
 
 use super::migration::{CONSUMER, ClassicAssignment};
-use crate::wire::{DescribedGroup, DescribedGroupMember, from_versioned};
+use crate::wire::{DescribedGroup, DescribedGroupMember, DescribedShareGroup, DescribedShareMember, from_versioned};
 
-/// The members of one consumer group, under either protocol.
+/// The members of one consumer group, under either protocol, or of one share group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerGroupDescription {
     /// Kafka's name for the state, such as `Stable`.
@@ -47,5 +47,22 @@ impl ConsumerGroupDescription {
         };
         let members = group.members.into_iter().map(entry).collect();
         Self { state: group.group_state, assignor: group.protocol_data, members }
+    }
+
+    pub(crate) fn of_share_group(group: DescribedShareGroup) -> Self {
+        let entry = |member: DescribedShareMember| MemberDescription {
+            id: member.member_id,
+            instance_id: None,
+            client_id: member.client_id,
+            host: member.client_host,
+            assignment: member
+                .assignment
+                .topic_partitions
+                .into_iter()
+                .map(|it| (it.topic_name, it.partitions))
+                .collect(),
+        };
+        let members = group.members.into_iter().map(entry).collect();
+        Self { state: group.group_state, assignor: group.assignor_name, members }
     }
 }

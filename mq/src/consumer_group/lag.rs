@@ -3,6 +3,8 @@
 //! A report covers every topic and consumer group. It is read in pages, so that no turn of the member takes long. A
 //! consumer group is in group 0, but the partitions that it reads may be in data groups. So the monitor gathers the
 //! committed offsets and the ends of all partitions in a [`LagReport`], and [`LagReport::complete`] subtracts them.
+//!
+//! Share groups are listed like consumer groups. Their lag comes ready from the group of each partition.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -15,7 +17,7 @@ use crate::gaps::Gaps;
 pub struct LagReport {
     /// Each topic with the range of offsets in each of its partitions.
     pub topics: Vec<(String, Vec<Range<i64>>)>,
-    /// The consumer groups, including those without members.
+    /// The consumer groups and share groups, including those without members.
     pub groups: Vec<ConsumerGroupLag>,
     /// Whether topics were omitted, because a data group with some of their partitions did not respond.
     pub is_truncated: bool,
@@ -26,11 +28,13 @@ pub struct LagReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GapsByPartition(BTreeMap<String, BTreeMap<i32, Gaps>>);
 
-/// One consumer group in a [`LagReport`].
+/// One consumer group or share group in a [`LagReport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerGroupLag {
     /// The consumer group's id, which can be any text that a client chose.
     pub id: String,
+    /// Whether it is a share group.
+    pub is_share_group: bool,
     /// How many consumers have joined.
     pub members: usize,
     /// Each topic with the partitions that have a committed offset.
@@ -42,19 +46,83 @@ pub struct ConsumerGroupLag {
 pub struct PartitionLag {
     /// The partition's index, from 0.
     pub partition: i32,
-    /// The next offset that the consumer group reads.
+    /// The next offset that the consumer group reads, or the oldest one that the share group has not finished.
     pub committed: i64,
     /// The distance to the high watermark, at least 0, without the gaps of restores. It is 0 until the report is complete.
+    /// A share group's lag also omits the records that it has finished.
     pub lag: i64,
+    /// How many records a share group has given up without a dead letter, or lost to retention.
+    pub discarded: u64,
+}
+
+/// What one group knows of a share group. Members send it to each other.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Backlog {
+    #[prost(string, tag = "1")]
+    pub(crate) group_id: String,
+    /// The number of consumers. Only the group that coordinates the share group knows it.
+    #[prost(uint32, optional, tag = "2")]
+    pub(crate) members: Option<u32>,
+    /// The partitions of this group in which the share group has started, sorted by topic and index.
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) partitions: Vec<PartitionBacklog>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct PartitionBacklog {
+    #[prost(string, tag = "1")]
+    pub(crate) topic: String,
+    #[prost(int32, tag = "2")]
+    pub(crate) index: i32,
+    /// The offset of the oldest unfinished record.
+    #[prost(int64, tag = "3")]
+    pub(crate) start_offset: i64,
+    /// The number of unfinished records, including those that are locked.
+    #[prost(int64, tag = "4")]
+    pub(crate) lag: i64,
+    #[prost(uint64, tag = "5")]
+    pub(crate) discarded: u64,
 }
 
 impl LagReport {
+    /// Adds the share groups. `backlogs` has the pages of all groups.
+    pub(crate) fn add_share_groups(&mut self, backlogs: impl Iterator<Item = Backlog>) {
+        let mut members_by_id = BTreeMap::new();
+        let mut topics_by_id = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+        for Backlog { group_id, members, partitions } in backlogs {
+            members_by_id.extend(members.map(|count| (group_id.clone(), count as usize)));
+            let topics = topics_by_id.entry(group_id).or_default();
+            for it in partitions {
+                let at = PartitionLag {
+                    partition: it.index,
+                    committed: it.start_offset,
+                    lag: it.lag,
+                    discarded: it.discarded,
+                };
+                topics.entry(it.topic).or_default().push(at);
+            }
+        }
+        // A transaction can commit offsets under a share group's id. Duplicate series would fail a whole scrape.
+        self.groups.retain(|group| !members_by_id.contains_key(&group.id));
+        // A data group may still have the progress of a share group that was just deleted. That is omitted.
+        for (id, members) in members_by_id {
+            let mut topics = Vec::from_iter(topics_by_id.remove(&id).unwrap_or_default());
+            for (_, partitions) in &mut topics {
+                partitions.sort_by_key(|at| at.partition);
+            }
+            self.groups.push(ConsumerGroupLag { id, is_share_group: true, members, topics });
+        }
+    }
+
     /// Computes the lag from the offsets and the gaps, and omits the partitions whose end is unknown.
     pub(crate) fn complete(mut self) -> Self {
         let mut topics = BTreeMap::from_iter(std::mem::take(&mut self.topics));
         for group in &mut self.groups {
             // A sum of 0 for an unknown topic would claim that the consumer group has caught up.
             group.topics.retain(|(topic, _)| topics.contains_key(topic));
+            if group.is_share_group {
+                continue;
+            }
             for (topic, partitions) in &mut group.topics {
                 let offsets = &topics[topic];
                 partitions.retain(|at| (at.partition as usize) < offsets.len());
@@ -95,11 +163,16 @@ impl Coordinator {
             let topics = group.offsets.topics().map(|(topic, partitions)| {
                 // A client can commit -1, which means no offset.
                 let committed = partitions.iter().filter(|(_, at)| at.offset >= 0);
-                let lags = committed.map(|(&partition, at)| PartitionLag { partition, committed: at.offset, lag: 0 });
+                let lags = committed.map(|(&partition, at)| PartitionLag {
+                    partition,
+                    committed: at.offset,
+                    lag: 0,
+                    discarded: 0,
+                });
                 (topic.clone(), lags.collect())
             });
             let members = group.members.len() + group.consumers.len();
-            ConsumerGroupLag { id: id.clone(), members, topics: topics.collect() }
+            ConsumerGroupLag { id: id.clone(), is_share_group: false, members, topics: topics.collect() }
         });
         page(groups)
     }
@@ -120,6 +193,16 @@ impl Paged for ConsumerGroupLag {
 
     fn rows(&self) -> usize {
         self.topics.iter().map(|(_, partitions)| partitions.len()).sum()
+    }
+}
+
+impl Paged for Backlog {
+    fn name(&self) -> &str {
+        &self.group_id
+    }
+
+    fn rows(&self) -> usize {
+        self.partitions.len()
     }
 }
 
@@ -172,9 +255,9 @@ mod tests {
         gaps.push(5..1_000);
         let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
         (0..2).for_each(|index| owner.gaps.insert("t", index, &gaps));
-        let at = |partition, committed, lag| PartitionLag { partition, committed, lag };
+        let at = |partition, committed, lag| PartitionLag { partition, committed, lag, discarded: 0 };
         let topics = vec![("t".into(), vec![at(0, 4, 0), at(1, 5, 0)]), ("unknown".into(), vec![at(0, 4, 0)])];
-        let groups = vec![ConsumerGroupLag { id: "g".into(), members: 0, topics }];
+        let groups = vec![ConsumerGroupLag { id: "g".into(), is_share_group: false, members: 0, topics }];
 
         let merged = LagReport { groups, ..owner }.complete();
         assert_eq!(merged.groups[0].topics, [("t".into(), vec![at(0, 4, 3), at(1, 1_000, 0)])]);

@@ -295,6 +295,13 @@ pub(crate) fn describe_share_group(id: String, now_ms: u64) -> QueueRead<Result<
     )
 }
 
+pub(crate) fn share_backlogs(first_id: String, now_ms: u64) -> QueueRead<Vec<consumer_group::Backlog>> {
+    QueueRead::new(
+        Query::Share(ShareQuery::State(share::Query::Backlogs(first_id, now_ms)).into()),
+        |reply| unpack!(share_reply(reply), ShareReply::Backlogs(backlogs) => backlogs),
+    )
+}
+
 pub(crate) fn list_share_groups(now_ms: u64) -> QueueRead<Vec<ListedGroup>> {
     QueueRead::new(
         Query::Share(ShareQuery::State(share::Query::List(now_ms)).into()),

@@ -225,7 +225,11 @@ fn share_groups_conform() {
             _ => draw_share_op(rng, topic_id).into(),
         }
     };
-    let state = [share::Query::Offsets("shared".into()), share::Query::Describe("shared".into(), 0)];
+    let state = [
+        share::Query::Offsets("shared".into()),
+        share::Query::Describe("shared".into(), 0),
+        share::Query::Backlogs(String::new(), 0),
+    ];
     let mut queries = Vec::from(state.map(|query| Query::Share(ShareQuery::State(query).into())));
     queries.push(fetch("b", 0, 0, Nanos::ZERO));
     conformance::run_with::<MqStore, _>(draw, &queries, |reply| match reply {

@@ -167,7 +167,7 @@ impl Inspector {
         self.reports.lock().await.rate(topic)
     }
 
-    /// Lists the members of a consumer group, with their partitions of the topics that the user may describe.
+    /// Lists the members of a consumer group or a share group, with their partitions of the topics that the user may describe.
     ///
     /// # Errors
     /// If the user may not describe the consumer group. The role `monitor` is not enough, because the list has hosts.
@@ -179,8 +179,12 @@ impl Inspector {
         let permissions = permissions(visitor);
         permissions.consumer_group(AclOperation::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
         let described = self.monitor.consumer_group(id).await.ok_or(InspectError::Unavailable)?;
+        let share_group = self.monitor.share_group(id).await;
         let decode = move || {
-            let mut description = ConsumerGroupDescription::new(described);
+            let mut description = match share_group {
+                Some(share_group) => ConsumerGroupDescription::of_share_group(share_group),
+                None => ConsumerGroupDescription::new(described),
+            };
             for member in &mut description.members {
                 member.assignment.retain(|(topic, _)| permissions.topic(AclOperation::Describe, topic).is_ok());
             }

@@ -9,6 +9,7 @@ use triune_listener::http::Visitor;
 use super::super::monitor::{RECORD_BYTES_MAX, Response, Start};
 use super::super::permissions::AclOperation;
 use super::{InspectError, Inspector, THREADS, permissions_to_describe};
+use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, CommittedFilter, Countback, OffsetCount, RawRecord, TopicDescription};
 
@@ -91,6 +92,16 @@ impl Inspector {
             count.on_probe(first_batch(&fetched).as_ref());
         }
         Ok(count.total())
+    }
+
+    /// Returns the age in ms of the first record from `offset` on, by the newest timestamp in its batch. It is `None`
+    /// if that batch has no timestamp or cannot be read, or if the user may not describe the topic.
+    pub async fn age_ms(&self, visitor: &Visitor, topic: &str, partition: i32, offset: i64) -> Option<u64> {
+        permissions_to_describe(visitor).topic(AclOperation::Describe, topic).ok()?;
+        let topic = self.monitor.query_first_group(requests::describe_topics(vec![topic.into()])).await?.pop()?.ok()?;
+        let fetched = self.monitor.probe(Start { topic: &topic, partition, offset, time_ms: None }).await?;
+        let time_ms = first_batch(&fetched)?.view().time_ms()?;
+        Some(self.monitor.wall_time_ms().saturating_sub(time_ms.unsigned_abs()))
     }
 
     pub(super) async fn fetch(&self, visitor: &Visitor, start: Start<'_>) -> Result<Response, InspectError> {

@@ -25,6 +25,7 @@
 //! reads [`Copies`] of those, and acknowledges again until none is left.
 
 mod acknowledge;
+mod backlog;
 mod members;
 mod offer;
 mod op;
@@ -53,7 +54,7 @@ pub use super::groups::message::Reset;
 use crate::consumer_group::check_id;
 use crate::consumer_group::rows::Key;
 use crate::names::TopicPartition;
-use crate::wire::{ErrorCode, ListedGroup, ShareOffsetsPartition, ShareOffsetsTopic};
+use crate::wire::{ErrorCode, ListedGroup};
 
 impl Queue {
     /// Applies a logged operation. `now_ms` is the log time, which never decreases.
@@ -97,6 +98,7 @@ impl Queue {
                 ShareReply::Names(names.into_iter().collect())
             }
             Query::Offsets(id) => ShareReply::Offsets(self.share_offsets(id)),
+            Query::Backlogs(first_id, now_ms) => ShareReply::Backlogs(self.share_backlogs(first_id, *now_ms)),
         }
     }
 
@@ -164,27 +166,5 @@ impl Queue {
         for other in self.layout().others() {
             self.send(other, message);
         }
-    }
-
-    /// Lists the share group's start offset and lag in each of this group's partitions.
-    fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {
-        let mut topics = Vec::<ShareOffsetsTopic>::new();
-        for (TopicPartition { topic: name, index }, window) in self.shares.windows.get(group_id).into_iter().flatten() {
-            let Some((topic, offsets)) = self.topic(name).zip(self.offsets(name, *index)) else { continue };
-            let gaps = self.gaps(name, *index);
-            let start_offset = gaps.skip(window.start().max(offsets.start));
-            let open = window.spans(offsets).filter(|(_, span)| !span.is_done);
-            let lag = open.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
-            let partition = ShareOffsetsPartition { partition_index: *index, start_offset, lag, ..Default::default() };
-            match topics.last_mut().filter(|last| last.topic_name == *name) {
-                Some(last) => last.partitions.push(partition),
-                None => topics.push(ShareOffsetsTopic {
-                    topic_name: topic.name,
-                    topic_id: u128::from_be_bytes(topic.id),
-                    partitions: vec![partition],
-                }),
-            }
-        }
-        topics
     }
 }

@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::settings::{GroupSettings, Rules};
+use crate::consumer_group::Backlog;
 use crate::queue::groups::message::Reset;
 use crate::wire::{
     AcknowledgementBatch, AcquiredRecords, ConsumerGroupHeartbeatResponse, DecodeError, DescribedShareGroup, ErrorCode,
@@ -150,6 +151,8 @@ pub enum Query {
     Names,
     /// The start offsets and lags of a share group in this group's partitions.
     Offsets(String),
+    /// One page of share groups from this id on, with their members at this log time.
+    Backlogs(String, u64),
 }
 
 /// The result of an [`Op`] or a [`Query`].
@@ -174,6 +177,8 @@ pub enum ShareReply {
     Names(Vec<String>),
     /// The offsets, sorted by topic and index.
     Offsets(Vec<ShareOffsetsTopic>),
+    /// The backlogs, sorted by id.
+    Backlogs(Vec<Backlog>),
 }
 
 impl Op {

@@ -1,6 +1,7 @@
 //! The pages of a topic and of a consumer group, and the search for records.
 
 use std::fs;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use triune_mq::wire::{ErrorCode, JoinGroupRequest, SyncGroupRequest, SyncGroupRequestAssignment};
@@ -104,7 +105,12 @@ fn a_search_does_not_claim_to_be_complete_if_it_could_not_read() {
 #[test]
 fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments() {
     let (cluster, mut kafka) = member_with_topic();
-    append(&mut kafka, 1, &[record(vec![b'x'; 20 << 10])]);
+    let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    append(
+        &mut kafka,
+        1,
+        &[RawRecord { timestamp_ms: now_ms - 5 * 3_600_000 - 60_000, ..record(vec![b'x'; 20 << 10]) }],
+    );
     command(&cluster, 0, "consumer-group reset g t --to=earliest").unwrap();
     let join = JoinGroupRequest { protocol_type: "consumer".into(), ..kafka.new_member(60_000) };
     let joined = kafka.call(&join);
@@ -121,6 +127,8 @@ fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments(
 
     let group = page(&cluster, "/consumer-group?id=g");
     assert_eq!([stat(&group, "State"), stat(&group, "Lag")], ["Stable", "1"]);
+    assert_eq!(stat(&group, "Age of the lag"), "5 h");
+    assert_eq!(column(&group, "Age"), ["5 h", "", ""]);
     assert_eq!(column(&group, "Assigned partitions"), ["t 0-1, 7"]);
     assert_eq!(column(&group, "Consumer"), ["test", "test", ""]);
     let topic = page(&cluster, "/topic?name=t");

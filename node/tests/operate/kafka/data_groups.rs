@@ -142,9 +142,13 @@ fn offsets_and_records_are_shown_everywhere(cluster: &Cluster, voter: usize) {
     let groups = vec![ShareOffsetsOfGroup { group_id: "own".into(), topics: None }];
     let found = connect(cluster, 0).call(&DescribeShareGroupOffsetsRequest { groups }).groups.remove(0);
     assert_eq!((found.topics[0].partitions[0].start_offset, found.topics[0].partitions[0].lag), (0, 2));
+    until("a member without a replica shows the share group's lag and its age", || {
+        let text = page(cluster, 0, "/consumer-group?id=own");
+        (text.contains("<dt>Lag</dt><dd>2</dd>") && text.contains("<dt>Age of the lag</dt>")).then_some(())
+    });
 }
 
-fn page(cluster: &Cluster, member: usize, path: &str) -> String {
+pub(super) fn page(cluster: &Cluster, member: usize, path: &str) -> String {
     let (mut stream, mut text) = (Client::connect(&cluster.admin_addrs()[member]).0, String::new());
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     stream.read_to_string(&mut text).unwrap();

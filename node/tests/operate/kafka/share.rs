@@ -6,6 +6,7 @@ use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
 use super::client::{Client, batch, fetch, produce};
+use super::data_groups::page;
 use super::{command, connect, set_nospace_alarm};
 use crate::harness::{Cluster, Server, until};
 
@@ -181,6 +182,7 @@ fn the_commands_configure_describe_redrive_and_reset_a_share_group() {
     assert_eq!(triune("consumer-group list"), "GROUP STATE TYPE own Stable share");
     let described = triune("consumer-group describe own");
     assert!(described.contains("START OFFSET NEXT OFFSET LAG t 0 2 6 2 MEMBER CLIENT HOST a "), "{described}");
+    the_backlog_is_in_the_metrics_and_the_console(cluster);
 
     assert!(failure("topic redrive t").contains("not a dead-letter topic"));
     assert_eq!(triune("topic redrive dead"), "dead letters sent again: 2; kept without a copy: 1");
@@ -191,6 +193,24 @@ fn the_commands_configure_describe_redrive_and_reset_a_share_group() {
     assert_eq!(admin.call(&heartbeat("own", "a", -1, "t")).member_epoch, -1);
     triune("consumer-group reset own t --to 1");
     assert!(triune("consumer-group describe own").ends_with("t 0 1 6 5"));
+}
+
+fn the_backlog_is_in_the_metrics_and_the_console(cluster: &Cluster) {
+    let series = [
+        r#"kafka_consumergroup_lag_sum{consumergroup="own",topic="t"} 2"#,
+        r#"kafka_consumergroup_current_offset{consumergroup="own",partition="0",topic="t"} 2"#,
+        r#"kafka_consumergroup_members{consumergroup="own"} 1"#,
+        r#"triune_mq_discarded_records_total{consumergroup="own",topic="t"} 1"#,
+    ];
+    let has_all = |text: String| series.iter().all(|line| text.lines().any(|found| found == *line));
+    until("the leader exports the backlog", || (0..3).find(|member| has_all(page(cluster, *member, "/metrics"))));
+    let shown = ["Type</dt><dd>share<", "Lag</dt><dd>2<", "Discarded records</dt><dd>1<", "State</dt><dd>Stable<"];
+    until("the console shows the backlog", || {
+        let text = page(cluster, 0, "/consumer-group?id=own");
+        shown.iter().all(|part| text.contains(part)).then_some(())
+    });
+    cluster.await_log(0, "discarded records that failed");
+    cluster.await_log(0, "moved records that failed");
 }
 
 fn offsets_are_reset_and_deleted(admin: &mut Client, consumer: &mut Consumer) {

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use futures_util::future::{BoxFuture, try_join_all};
 use triune_listener::RequestKind;
@@ -14,7 +15,6 @@ use triune_transport::GroupId;
 use super::Client;
 use super::errors::{check, code_of, only};
 use super::fetcher::decode;
-use super::topic::Sending;
 use crate::calls::{self, IfMissing};
 use crate::wire::{Api, ErrorCode, FetchPartition, FetchTopic};
 use crate::{RawRecord, Setting, TopicDescription};
@@ -69,7 +69,8 @@ pub(super) fn redrive<'a>(client: &'a Client, name: &'a str) -> BoxFuture<'a, Re
                     count += u64::from(retry_topic.is_some());
                     // Only a prefix can be deleted, so a letter that cannot be restored is appended again.
                     let target = Arc::from(retry_topic.as_deref().unwrap_or(name));
-                    sends.push(Sending::of_record(client, &target, letter));
+                    letter.timestamp_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
+                    sends.push(Arc::clone(&client.producers).send(Arc::clone(&client.context), target, letter));
                 }
                 try_join_all(sends).await?;
                 scan.delete_read().await?;

@@ -84,8 +84,8 @@ impl<T, C> Topic<T, C> {
     /// Changes one setting, as in `set("retention.ms", "86400000")`. Every member can call it at each start. The book's
     /// reference of the queue lists the settings.
     ///
-    /// A topic that does not exist is created with the setting, and with `mq.partitions_default` partitions. That is how
-    /// to make a delay topic, whose target is fixed at its creation:
+    /// A topic that does not exist is created with the setting, and with `mq.partitions_default` partitions. That is
+    /// how to make a delay topic, whose target is fixed at its creation:
     ///
     /// ```no_run
     /// # async fn example(queue: triune_mq::Client, due_unix_ms: u64) -> Result<(), triune_mq::Error> {
@@ -97,8 +97,8 @@ impl<T, C> Topic<T, C> {
     /// ```
     ///
     /// # Errors
-    /// [`Invalid`](ErrorKind::Invalid) if the setting is unknown, the value is out of range, or it cannot be changed any
-    /// more. A retry is always safe.
+    /// [`Invalid`](ErrorKind::Invalid) if the setting is unknown or fixed, or the value is out of range. A retry is
+    /// always safe.
     pub async fn set(&self, key: &str, value: &str) -> Result<(), Error> {
         let config = CreatableTopicConfig { name: key.into(), value: Some(value.into()) };
         settings::set_for_topic(&self.client, &self.name, &config).await
@@ -228,14 +228,12 @@ impl Sending {
     }
 
     fn new(client: &Client, topic: &Arc<str>, value: Result<Bytes, BoxError>) -> Self {
-        match value {
-            Ok(value) => Self::of_record(client, topic, RawRecord::new(value)),
-            Err(cause) => Self(State::Started(Box::pin(std::future::ready(Err(Error::encode(cause)))))),
-        }
-    }
-
-    pub(super) fn of_record(client: &Client, topic: &Arc<str>, record: RawRecord) -> Self {
-        Self(State::Unsent { client: client.clone(), topic: Arc::clone(topic), record })
+        Self(match value {
+            Ok(value) => {
+                State::Unsent { client: client.clone(), topic: Arc::clone(topic), record: RawRecord::new(value) }
+            }
+            Err(cause) => State::Started(Box::pin(std::future::ready(Err(Error::encode(cause))))),
+        })
     }
 }
 

@@ -23,8 +23,8 @@ use crate::share::AcknowledgeType;
 /// several concurrently, take several. Each costs two writes; for more throughput, use a [`Consumer`](crate::Consumer).
 ///
 /// Delivery is at least once. By default, the jobs of a crashed worker return after 30 s, and a job is
-/// [rejected](Job::reject) when its 25th delivery fails. A member that shuts down returns the jobs of its workers, which
-/// does not count as a delivery.
+/// [rejected](Job::reject) when its 25th delivery fails. A member that shuts down returns the jobs of its workers,
+/// which does not count as a delivery.
 pub struct Worker<T> {
     offers: mpsc::Receiver<Result<Offer, Error>>,
     acquiring: Option<oneshot::Receiver<Acquired>>,

@@ -167,7 +167,8 @@ impl Inspector {
         self.reports.lock().await.rate(topic)
     }
 
-    /// Lists the members of a consumer group or a share group, with their partitions of the topics that the user may describe.
+    /// Lists the members of a consumer group or a share group, with their partitions of the topics that the user may
+    /// describe.
     ///
     /// # Errors
     /// If the user may not describe the consumer group. The role `monitor` is not enough, because the list has hosts.

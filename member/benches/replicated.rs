@@ -6,7 +6,6 @@
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::runtime::Runtime;
-use triune_member::codec::Json;
 use triune_member::host::LocalCluster;
 use triune_member::store::{PlainStore, RowError, Rows};
 
@@ -14,7 +13,6 @@ struct Sum;
 
 impl PlainStore for Sum {
     type Op = u64;
-    type Codec = Json;
     type Query = ();
     type Reply = u64;
     type Error = RowError;

@@ -6,14 +6,12 @@
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use serde::{Deserialize, Serialize};
-use triune_member::codec::Json;
 use triune_member::host::LocalCluster;
 use triune_member::store::{PlainStore, Rows};
 use triune_member::{BoxError, ErrorKind};
 
-/// A write, as it goes into the log.
-#[derive(Clone, Serialize, Deserialize)]
+/// A write.
+#[derive(Clone)]
 struct Book {
     seat: String,
     guest: String,
@@ -23,12 +21,11 @@ struct Seats;
 
 impl PlainStore for Seats {
     type Op = Book;
-    type Codec = Json;
     type Query = String;
     type Reply = Option<String>;
     type Error = BoxError;
 
-    // Every member runs `check` and `apply`, in the order of the log. They must not use a clock or a random number.
+    // Only the member that you call runs `check` and `apply`. The log carries the rows that they write.
     fn check(rows: &Rows, book: &Book) -> Result<(), BoxError> {
         if rows.get(&book.seat).is_some() { Err("the seat is taken".into()) } else { Ok(()) }
     }

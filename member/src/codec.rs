@@ -1,4 +1,4 @@
-//! How typed clients and plain stores convert values to bytes and back.
+//! How typed clients convert values to bytes and back.
 //!
 //! The default is [`Json`], so that `etcdctl`, `redis-cli`, `kcat` and SQL can read what a Rust program writes.
 

@@ -60,7 +60,7 @@ impl StateError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the data directory was first started with {difference} stores than this binary has. The stores of a cluster \
-     cannot change, except that plain stores can be added; use a binary with all of its stores, or an empty directory"
+     cannot change; use a binary with all of its stores, or an empty directory"
 )]
 pub struct StoresMismatch {
     difference: &'static str,
@@ -68,19 +68,14 @@ pub struct StoresMismatch {
 
 impl StoresMismatch {
     /// Compares the store IDs that a directory has `recorded` with this binary's `own`.
-    ///
-    /// A plain store can be added, because it has no rows and does not affect the digest until it is written to.
     pub(crate) fn check(recorded: &[u32], own: &[u32]) -> Result<(), Self> {
-        if own.iter().filter(|id| recorded.contains(id) || !PLAIN_STORE_IDS.contains(*id)).eq(recorded) {
+        if own == recorded {
             return Ok(());
         }
         let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
         Err(Self { difference })
     }
 }
-
-/// The IDs of plain stores in a list of stores.
-pub(crate) const PLAIN_STORE_IDS: std::ops::RangeInclusive<u32> = 1_000..=1_055;
 
 /// An application error, which the member only propagates.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

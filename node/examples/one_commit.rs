@@ -7,7 +7,6 @@
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use triune_node::codec::Json;
 use triune_node::{BoxError, Client, Error, ErrorKind, Node, Outcome, PlainStore, Rows};
 
 /// The units in a warehouse. A write adds or takes some.
@@ -15,7 +14,6 @@ struct Stock;
 
 impl PlainStore for Stock {
     type Op = i32;
-    type Codec = Json;
     type Query = ();
     type Reply = u32;
     type Error = BoxError;

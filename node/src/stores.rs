@@ -2,32 +2,30 @@
 //! serve what needs no running member, such as a restore and `--help`.
 
 use std::any::type_name;
+use std::collections::BTreeMap;
 
+use triune_listener::requests::AuditStore;
 use triune_member::host::Host;
 use triune_member::limits::Limit;
-use triune_member::store::{Engine as _, Plain, PlainStore};
+use triune_member::store::PlainStore;
 use triune_member::{Error, ErrorKind, StoreList};
 
-/// The stores of one member. The default has the built-in ones.
-#[derive(Clone, Debug)]
+/// The stores that an application adds to one member.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Stores {
-    /// [`list`], with the application's stores.
-    pub(crate) all: StoreList,
-    /// Each adds one store of the application.
-    adders: Vec<fn(&mut Host)>,
+    /// By [`PlainStore::ID`], the function that adds each.
+    adders: BTreeMap<u8, fn(&mut Host)>,
 }
 
 impl Stores {
     /// Adds a store of the application, unless its ID is taken.
     pub(crate) fn with<S: PlainStore>(mut self) -> Result<Self, Error> {
-        let taken = self.all.all_tables();
-        if Plain::<S>::PROPERTIES.tables.iter().any(|table| taken.contains(table)) {
+        if S::ID == AuditStore::ID || self.adders.contains_key(&S::ID) {
             let name = type_name::<S>();
             let message = format!("the ID {} of the store {name} is taken; choose another PlainStore::ID", S::ID);
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        self.all = self.all.with::<Plain<S>>(());
-        self.adders.push(|host| {
+        self.adders.insert(S::ID, |host| {
             host.add_plain_store::<S>();
         });
         Ok(self)
@@ -35,15 +33,9 @@ impl Stores {
 
     /// Adds the application's stores to `host`.
     pub(crate) fn add_own(&self, host: &mut Host) {
-        for add in &self.adders {
+        for add in self.adders.values() {
             add(host);
         }
-    }
-}
-
-impl Default for Stores {
-    fn default() -> Self {
-        Self { all: list(), adders: Vec::new() }
     }
 }
 
@@ -56,7 +48,6 @@ pub(crate) fn list() -> StoreList {
         .with::<triune_cache::internal::store::CacheDecisions>(())
         .with::<triune_txn::global::Cursors>(())
         .with::<triune_txn::source::SourceStore>(())
-        .with::<Plain<triune_listener::requests::AuditStore>>(())
 }
 
 /// Returns the limits that all clients share, in the order of `--help`.

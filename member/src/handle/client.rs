@@ -31,6 +31,7 @@ use super::clock::{SharedClock, boot_time};
 use super::disconnect::{Client, DisconnectSignal};
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
+use super::plain::PlainStores;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
 use crate::api::{Header, Output, Reply, Request, RequestError, RequestId, Resend, Status, Timeline, WaitPolicy};
@@ -185,6 +186,7 @@ pub struct MemberClient {
     is_closing: AtomicBool,
     /// Set by the archiver.
     pub(crate) is_paused: AtomicBool,
+    pub(crate) plain: PlainStores,
     gauges: Gauges,
     watchdog: Watchdog,
     /// When each kind of background work last failed.
@@ -220,6 +222,7 @@ impl MemberClient {
             catch_up: CatchUp::default(),
             is_closing: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
+            plain: PlainStores::default(),
             gauges: Gauges::new(limits),
             watchdog: Watchdog::default(),
             failures: Mutex::default(),

@@ -1,6 +1,5 @@
 //! Typed calls to one store. They go through the [`MemberClient`], and are retried when that is safe.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +9,7 @@ use triune_transport::GroupId;
 
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
-use crate::handle::error::{Error, ErrorKind};
-use crate::store::{Engine, LeaderState, Plain, PlainReply, PlainStore, PlainWrite};
+use crate::store::{Engine, LeaderState};
 use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
@@ -107,54 +105,6 @@ impl<E> Clone for Handle<E> {
     }
 }
 
-/// Calls the plain store `S`, through any member. A clone is cheap. It has all permissions, and retries like [`Handle`].
-pub struct PlainHandle<S: PlainStore> {
-    engine: Handle<Plain<S>>,
-}
-
-impl<S: PlainStore> PlainHandle<S> {
-    pub(crate) const fn new(engine: Handle<Plain<S>>) -> Self {
-        Self { engine }
-    }
-
-    /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] for the store's [veto](PlainStore::Error). Only after [`ErrorKind::OutcomeUnknown`] can
-    /// the write have taken effect.
-    pub async fn write(&self, op: S::Op) -> Result<S::Reply, Error> {
-        let write = PlainWrite::<S>::new(&op).map_err(Error::encode)?;
-        Ok(self.engine.write(write.into()).await?.into_last())
-    }
-
-    /// Does a linearizable read, which sees every write previously acknowledged by any member.
-    pub async fn read(&self, query: S::Query) -> Result<S::Reply, Error> {
-        self.engine.read(query).await.map(PlainReply::into_last).map_err(read_error)
-    }
-
-    /// Reads this member's state, which may be stale. It needs no leader.
-    pub async fn read_local(&self, query: S::Query) -> Result<S::Reply, Error> {
-        self.engine.read_local(query).await.map(PlainReply::into_last).map_err(read_error)
-    }
-}
-
-impl<S: PlainStore> Clone for PlainHandle<S> {
-    fn clone(&self) -> Self {
-        Self { engine: self.engine.clone() }
-    }
-}
-
-impl<S: PlainStore> fmt::Debug for PlainHandle<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PlainHandle").field(&self.engine).finish()
-    }
-}
-
-/// A read that times out has had no effect.
-fn read_error(error: RequestError) -> Error {
-    if error.is_outcome_unknown() { Error::new(ErrorKind::Unavailable, error) } else { error.into() }
-}
-
 /// How long a call without effect is retried. It is longer than an election.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(10);

@@ -25,11 +25,11 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::settings::Settings;
-use crate::error::{OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
+use crate::error::{OlderFormat, StoresMismatch};
 use crate::ids::FIRST_GROUP;
 use crate::random::random_id;
 use crate::recovery::{check_format, restore};
-use crate::state_files::{OnLostState, StateFiles, has_unknown_rows, read_state};
+use crate::state_files::{OnLostState, StateFiles, read_state};
 use crate::store::list::StoreList;
 use crate::system::MemberRecord;
 use crate::system::bootstrap::list_hash;
@@ -210,41 +210,13 @@ fn reject_directory(settings: &Settings, error: impl Into<anyhow::Error>) -> End
 }
 
 /// Saves the member's stores, and rejects a later start that lacks one. A snapshot would otherwise leave out its rows.
-///
-/// A plain store without rows may be missing, so that the deployment that has added it can be rolled back. If the log
-/// still has a write to it, the member stops at that entry.
 pub(super) fn record_stores(disk: &Arc<dyn Disk>, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
     let own = stores.ids();
     if !is_new(identity) {
-        if identity.stores == own {
-            return Ok(());
-        }
-        let mut required = identity.stores.clone();
-        required.retain(|id| own.contains(id) || !PLAIN_STORE_IDS.contains(id));
-        StoresMismatch::check(&required, &own).map_err(End::rejected)?;
-        if required != identity.stores {
-            reject_unknown_rows(disk, stores)?;
-        }
+        return StoresMismatch::check(&identity.stores, &own).map_err(End::rejected);
     }
     identity.stores = own;
     identity.save(&**disk).map_err(|error| End::Poisoned(error.to_string()))
-}
-
-fn reject_unknown_rows(disk: &Arc<dyn Disk>, stores: &StoreList) -> Result<(), End> {
-    let first_path = layout::group_state(FIRST_GROUP.0);
-    for (group, path) in [(FIRST_GROUP, first_path.as_str()), (GroupId(1), layout::SHARED_STATE)] {
-        // Opening a lost file would create it, and hide the loss.
-        if is_missing_or_empty(&**disk, path) {
-            continue;
-        }
-        if has_unknown_rows(disk, stores, path).map_err(|error| state_failed(group, &StateError::from(error)))? {
-            return Err(End::rejected(
-                "the data directory has rows of a store that this program lacks; run a program that has all stores of \
-                 the cluster",
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.
@@ -563,22 +535,14 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_store_may_be_missing_only_if_it_has_no_rows() {
-        use triune_storage::{StoreBatch, Table};
-
-        for group in [FIRST_GROUP, crate::ids::FIRST_DATA_GROUP] {
-            let dir = Dir::new("stores");
-            let disk = open_disk(&dir.config("m0", LIST)).unwrap();
-            let stores = StoreList::default();
-            let mut recorded = Identity { formed: true, stores: stores.ids(), ..Identity::blank("m0", 1) };
-            recorded.stores.push(1_003);
-            for value in [Some(bytes::Bytes::from("v")), None] {
-                let batch = StoreBatch { ops: vec![(Table(203), "k".into(), value.clone())] };
-                StateFiles::open(&disk, &stores).unwrap().rows(group).unwrap().commit(batch).unwrap();
-                assert_eq!(record_stores(&disk, &mut recorded, &stores).is_ok(), value.is_none());
-            }
-            assert_eq!(recorded.stores, stores.ids());
-        }
+    fn a_directory_is_rejected_without_a_store_that_it_has_recorded() {
+        let dir = Dir::new("stores");
+        let disk = open_disk(&dir.config("m0", LIST)).unwrap();
+        let stores = StoreList::default();
+        let mut recorded = Identity { formed: true, stores: stores.ids(), ..Identity::blank("m0", 1) };
+        assert!(record_stores(&disk, &mut recorded, &stores).is_ok());
+        recorded.stores.push(1_003);
+        assert!(record_stores(&disk, &mut recorded, &stores).is_err());
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::machine::MemberLimits;
 use crate::recovery::backup::Backups;
 use crate::recovery::{ArchiveSettings, restore};
 use crate::store::list::StoreList;
-use crate::store::{Engine, Plain, PlainStore};
+use crate::store::{Engine, PlainStore};
 use crate::system::ClientAddrs;
 
 /// A member that is about to start. Add its stores and ports, then call [`Host::start`] or [`Host::run`].
@@ -153,16 +153,19 @@ impl Host {
         Handle::new(Arc::clone(&self.member_client))
     }
 
-    /// Adds the plain store `S`, and returns its handle. All members of a cluster must add the same stores.
+    /// Adds the plain store `S`, and returns its handle. The other members replicate its rows whether they add it or not.
     ///
     /// If another store has its [`PlainStore::ID`], the start fails with [`End::Rejected`].
     pub fn add_plain_store<S: PlainStore>(&mut self) -> PlainHandle<S> {
-        PlainHandle::new(self.add_store::<Plain<S>>(()))
+        if let Err(clash) = self.member_client.plain.add::<S>() {
+            self.store_clash = Some(clash);
+        }
+        PlainHandle::new(Arc::clone(&self.member_client))
     }
 
     /// Returns the handle of the plain store `S`, if it was added.
     pub fn plain_store<S: PlainStore>(&self) -> Option<PlainHandle<S>> {
-        self.stores.contains::<Plain<S>>().then(|| PlainHandle::new(Handle::new(Arc::clone(&self.member_client))))
+        self.member_client.has_plain_store::<S>().then(|| PlainHandle::new(Arc::clone(&self.member_client)))
     }
 
     /// Returns the data directory, for example to measure its free space. It stays locked until all clones are dropped.

@@ -6,13 +6,12 @@
 mod group_stores;
 
 use std::collections::BTreeMap;
-use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use triune_consensus::{Index, SnapshotDescriptor};
 use triune_storage::{
     Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RecoveredStream, RedbConfig, RedbStore, StateFile, StoreError,
-    StreamId, Table, layout,
+    StreamId, layout,
 };
 use triune_transport::GroupId;
 
@@ -298,24 +297,6 @@ pub(crate) fn read_state(
     let descriptor = applied_descriptor(&*view)?;
     let members = if descriptor.is_some() { member_table(&*view)? } else { Vec::new() };
     Ok((descriptor, members))
-}
-
-/// Whether the closed store file at `path` has rows of an application's store that is not among `stores`.
-pub(crate) fn has_unknown_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<bool, StoreError> {
-    let rows = open_rows(disk, stores, path)?;
-    let view = rows.view()?;
-    let known = stores.all_tables();
-    let application_tables = (200..=u8::MAX).map(Table);
-    let mut has_rows = false;
-    for table in application_tables.filter(|table| !known.contains(table)) {
-        // An `Engine` can have the ID of a plain store, and scattered tables.
-        has_rows |= rows.has_runs(table)?;
-        view.scan(table, (Unbounded, Unbounded), &mut |_, _| {
-            has_rows = true;
-            false
-        })?;
-    }
-    Ok(has_rows)
 }
 
 /// Whether a group has no state, although its log was compacted. A state from before `log_base` is an error.

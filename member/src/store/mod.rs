@@ -37,7 +37,9 @@ pub use self::optional::{
     Admission, BackupGuard, Diagnostics, Groups, LeaderReply, LeaderState, LocalWork, MultiGroup, Permissions,
     Persistence, Preconditions, Resources, Resumable, Revisioned,
 };
-pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};
+pub use self::plain::{
+    Draft, Plain, PlainOp, PlainQuery, PlainRejection, PlainReply, PlainRun, PlainStore, PlainWrites, RowError, Rows,
+};
 use self::status::Status;
 use crate::error::{AuthError, RequestError};
 pub use crate::error::{OlderFormat, StateError, StoresMismatch};

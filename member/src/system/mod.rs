@@ -52,7 +52,7 @@ pub use user_store::{UserEvent, UserQuery, UserReply, UserStore};
 
 impl Default for StoreList {
     fn default() -> Self {
-        Self::empty().with::<SystemStore>(()).with::<UserStore>(())
+        Self::empty().with::<SystemStore>(()).with::<UserStore>(()).with::<crate::store::Plain>(())
     }
 }
 

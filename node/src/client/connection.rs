@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use triune_listener::requests::{Caller, Load, Name, Outcome, Recorder, Requests, Subject, TraceContext};
 use triune_listener::{Listeners, LocalSession, RequestKind};
-use triune_member::{Error, ErrorKind, StoreList};
+use triune_member::{Error, ErrorKind};
 
 use crate::commit::Commits;
 
@@ -18,7 +18,6 @@ use crate::commit::Commits;
 pub(super) struct Connection {
     pub(super) session: LocalSession,
     pub(super) commits: Arc<Commits>,
-    pub(super) stores: StoreList,
     requests: Requests,
     /// Added at the first call, so that a member without an embedding program does not report the port.
     recorder: Arc<OnceLock<Recorder>>,
@@ -34,11 +33,10 @@ pub(super) struct Request {
 }
 
 impl Connection {
-    pub(super) fn new(listeners: &Listeners, commits: Arc<Commits>, stores: StoreList) -> Self {
+    pub(super) fn new(listeners: &Listeners, commits: Arc<Commits>) -> Self {
         Self {
             session: listeners.local_session().clone(),
             commits,
-            stores,
             requests: listeners.requests().clone(),
             recorder: Arc::default(),
         }

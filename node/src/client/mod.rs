@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use triune_cache::Cache;
 use triune_kv::{Kv, KvStream, Leader, Lock};
 use triune_listener::Listeners;
+use triune_member::Error;
 use triune_member::store::PlainStore;
-use triune_member::{Error, StoreList};
 use triune_mq::{ConsumerGroup, Record, Topic};
 
 use self::connection::Connection;
@@ -44,9 +44,8 @@ impl Client {
         cache: triune_cache::Client,
         mq: triune_mq::Client,
         commits: Arc<Commits>,
-        stores: StoreList,
     ) -> Self {
-        Self { kv, cache, mq, connection: Connection::new(listeners, commits, stores) }
+        Self { kv, cache, mq, connection: Connection::new(listeners, commits) }
     }
 
     /// Returns the keys of the key-value store that begin with `prefix`, such as `"order/"`.

@@ -16,7 +16,7 @@ use triune_listener::RequestKind;
 use triune_listener::requests::{Name, Subject, TraceContext};
 use triune_member::api::WaitPolicy;
 use triune_member::codec::Codec;
-use triune_member::store::{PlainOp, PlainStore};
+use triune_member::store::{PlainOp, PlainStore, PlainWrites};
 use triune_member::{BoxError, Error, ErrorKind};
 use triune_mq::internal::Publish;
 use triune_mq::{Record, Topic};
@@ -47,9 +47,11 @@ pub struct Txn {
     cache: triune_cache::Client,
     guards: Guards,
     writes: Vec<AddWrite>,
+    /// The writes to the application's stores.
+    plain: PlainWrites,
     /// The target of the first write, for the request's record.
     subject: Option<Subject>,
-    /// The size of the writes, likewise.
+    /// The size of the writes to the built-in stores, likewise.
     bytes: usize,
     trace: Option<TraceContext>,
     error: Option<Error>,
@@ -75,6 +77,7 @@ impl Txn {
             cache,
             guards: Guards::default(),
             writes: Vec::new(),
+            plain: PlainWrites::default(),
             subject: None,
             bytes: 0,
             trace: None,
@@ -168,11 +171,13 @@ impl Txn {
     }
 
     /// Writes to a store of your own, which can [veto](PlainStore::Error) the transaction. Its reply is dropped.
-    pub fn apply<S: PlainStore>(self, store: &Store<S>, op: S::Op) -> Self {
-        match store.encode(&op) {
-            Ok(write) => self.write::<PlainOp<S>>(Store::<S>::subject(), write.encoded_len(), write),
-            Err(error) => self.fail(error),
+    pub fn apply<S: PlainStore>(mut self, store: &Store<S>, op: S::Op) -> Self {
+        if let Err(error) = store.require_added() {
+            return self.fail(error);
         }
+        self.subject.get_or_insert(Store::<S>::subject());
+        self.plain.push::<S>(op);
+        self
     }
 
     /// Makes the transaction and its records a part of a trace. `header` is the value of a W3C `traceparent` header. As
@@ -212,7 +217,22 @@ impl Txn {
     }
 
     async fn attempt(&self, time_left: Duration) -> Result<Outcome, Error> {
+        if self.plain.is_empty() {
+            return self.propose(None, time_left).await;
+        }
+        let member_client = &self.connection.commits.member_client;
+        let principal = self.connection.session.principal();
+        let propose = |op, time_left| self.propose(Some(op), time_left);
+        let (outcome, _replies) = self.plain.commit(member_client, Some(&principal), time_left, propose).await?;
+        Ok(outcome)
+    }
+
+    /// `plain` has the effects of the writes to the application's stores.
+    async fn propose(&self, plain: Option<PlainOp>, time_left: Duration) -> Result<Outcome, Error> {
         let mut transaction = Transaction::default();
+        if let Some(op) = plain {
+            transaction.set_plain(op);
+        }
         self.guards.add_to(&mut transaction);
         for add_write in &self.writes {
             add_write(&mut transaction);
@@ -224,7 +244,7 @@ impl Txn {
         }
         let time_left = time_left.saturating_sub(began.elapsed());
 
-        let ops = self.guards.count().max(self.writes.len());
+        let ops = self.guards.count().max(self.writes.len() + self.plain.len());
         let wait = WaitPolicy { timeout: Some(time_left.into()), ..WaitPolicy::default() };
         let options = Options { principal: Some(self.connection.session.principal()), wait };
 

@@ -27,7 +27,7 @@ pub(crate) struct CommitMetrics {
 /// The transactions of one kind of client.
 #[derive(Debug)]
 pub(super) struct Series {
-    /// In the order of [`Outcome`].
+    /// In the order of [`Outcome`], without `Repeated`.
     outcomes: [Counter; 4],
     seconds: Histogram,
     /// Shared with the other kinds.
@@ -43,6 +43,8 @@ pub(super) enum Outcome {
     Rejected,
     /// It may have taken effect.
     Unknown,
+    /// The rows that a store of the application has read were changed. Only the attempt that follows is counted.
+    Repeated,
 }
 
 /// An in-flight transaction. It is counted on drop, so also if the client disconnects.
@@ -62,12 +64,11 @@ impl Series {
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
+        let Some(counter) = self.series.outcomes.get(self.outcome as usize) else { return };
+        counter.inc();
         let took = self.began.elapsed();
         self.series.seconds.observe(took.as_secs_f64());
         self.series.timer.add(took);
-        if let Some(counter) = self.series.outcomes.get(self.outcome as usize) {
-            counter.inc();
-        }
     }
 }
 

@@ -31,6 +31,7 @@ use triune_kv::internal::store::KvError;
 use triune_listener::requests::TraceContext;
 use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, RequestError};
+use triune_member::store::PlainRejection;
 use triune_mq::internal::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
 use triune_txn::source::Sources;
@@ -170,6 +171,7 @@ impl Commits {
         attempt.outcome = match &result {
             Ok(Committed { branch: Branch::Success, .. }) => Outcome::Committed,
             Ok(_) => Outcome::GuardFailed,
+            Err(Error::Rejected(rejection)) if rejection.as_own() == Some(&PlainRejection::Stale) => Outcome::Repeated,
             Err(Error::Rejected(_)) => Outcome::Rejected,
             Err(_) => Outcome::Unknown,
         };

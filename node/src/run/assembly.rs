@@ -144,7 +144,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
         host.serve(http::serve(acceptor, admin::routes(&admin, &exporter), host.closing()));
     }
-    let client = Client::new(listeners, kv, cache, mq, commits, host.stores().clone());
+    let client = Client::new(listeners, kv, cache, mq, commits);
     let session = listeners.local_session().clone();
     Ok(Services { client, session, admin, exporter, backups: host.backups(), is_standalone: config.is_standalone() })
 }

@@ -106,7 +106,7 @@ impl StandbyHooks for Process {
     }
 }
 
-fn open(Plan { config, member, stores, .. }: &Plan, url: &ArchiveUrl, disk: Arc<dyn Disk>) -> anyhow::Result<Standby> {
+fn open(Plan { config, member, .. }: &Plan, url: &ArchiveUrl, disk: Arc<dyn Disk>) -> anyhow::Result<Standby> {
     let settings = StandbySettings {
         bucket: url.connect("--standby")?,
         cluster: url.cluster,
@@ -116,7 +116,7 @@ fn open(Plan { config, member, stores, .. }: &Plan, url: &ArchiveUrl, disk: Arc<
         peer_addr: member.peer_addr.clone(),
         initial_cluster: member.initial_cluster.clone(),
         protocols: member.consensus.protocols.clone(),
-        stores: stores.all.clone(),
+        stores: crate::stores::list(),
         sources: config.sources.keys().cloned().collect(),
         has_archive: config.archive.url.is_some(),
     };

@@ -9,7 +9,7 @@ use crate::harness::until_async;
 use crate::{Counter, Scratch, assert_rejected};
 
 #[tokio::test]
-async fn a_backup_has_the_applications_store_and_is_never_restored_without_it() {
+async fn a_backup_has_the_applications_store_and_the_binary_can_restore_it() {
     let dir = Scratch::new();
     let file = dir.0.join("backup");
     let node = dir.node("old").store::<Counter<1>>().start().await.unwrap();
@@ -23,11 +23,12 @@ async fn a_backup_has_the_applications_store_and_is_never_restored_without_it() 
 
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
     let output = command.arg("restore").arg(&file).arg("--data-dir").arg(dir.0.join("stock")).output().unwrap();
-    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(LACKS), "{output:?}");
-    let builder = dir.node("new").store::<Counter<2>>().restore(Restore::backup(&file));
-    assert_rejected(builder.clone(), LACKS).await;
+    assert!(output.status.success(), "{output:?}");
+    let node = dir.node("stock").store::<Counter<1>>().start().await.unwrap();
+    assert_eq!(node.client().store::<Counter<1>>().read(()).await.unwrap(), 7);
+    node.shutdown().await.unwrap();
 
-    let builder = builder.store::<Counter<1>>();
+    let builder = dir.node("new").store::<Counter<1>>().store::<Counter<2>>().restore(Restore::backup(&file));
     let node = builder.clone().start().await.unwrap();
     let db = node.client();
     assert_eq!(db.kv::<u32>("n/").get("k").await.unwrap().unwrap().value, 1);
@@ -42,7 +43,7 @@ async fn a_backup_has_the_applications_store_and_is_never_restored_without_it() 
 }
 
 #[tokio::test]
-async fn an_archive_has_the_applications_store_and_is_never_restored_without_it() {
+async fn an_archive_has_the_applications_store() {
     let dir = Scratch::new();
     let url = dir.0.join("archive").display().to_string();
     fs::create_dir(&url).unwrap();
@@ -59,7 +60,4 @@ async fn an_archive_has_the_applications_store_and_is_never_restored_without_it(
     })
     .await;
     node.shutdown().await.unwrap();
-    assert_rejected(dir.node("stock").restore(Restore::archive(&url)), "all stores of the cluster").await;
 }
-
-const LACKS: &str = "a store that this program lacks";

@@ -50,7 +50,7 @@ async fn a_dropped_start_releases_the_directory_and_the_ports() {
 }
 
 #[tokio::test]
-async fn a_restart_keeps_the_data_and_can_add_a_store_or_remove_an_unused_one() {
+async fn a_restart_keeps_the_data_and_can_add_or_remove_a_store() {
     let dir = Scratch::new();
     let builder = dir.node("a");
     let first = builder.clone().start().await.unwrap();
@@ -66,7 +66,7 @@ async fn a_restart_keeps_the_data_and_can_add_a_store_or_remove_an_unused_one() 
     assert_eq!(second.client().kv::<u32>("n/").get("k").await.unwrap().unwrap().value, 1);
     assert_eq!(second.client().store::<Counter<1>>().write(2).await.unwrap(), 2);
     drop(second);
-    assert_rejected(builder.clone(), "all stores of the cluster").await;
+    builder.clone().start().await.unwrap().shutdown().await.unwrap();
 
     let third = builder.store::<Counter<1>>().start().await.unwrap();
     assert_eq!(third.client().store::<Counter<1>>().read(()).await.unwrap(), 2);

@@ -7,12 +7,12 @@ mod backup;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod lifecycle;
+mod own_store;
 mod txn;
 
 use std::fs;
 use std::path::PathBuf;
 
-use triune_node::codec::Json;
 use triune_node::{Config, Node, NodeBuilder, PlainStore, RowError, Rows};
 
 /// A directory for the members of one test. It is removed unless the test fails.
@@ -50,7 +50,6 @@ struct Counter<const N: u8>;
 
 impl<const N: u8> PlainStore for Counter<N> {
     type Op = u64;
-    type Codec = Json;
     type Query = ();
     type Reply = u64;
     type Error = RowError;

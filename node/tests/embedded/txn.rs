@@ -16,7 +16,6 @@ use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::users::{self, Permission, Role, User};
 use triune_mq::internal::CommitOffset;
 use triune_mq::internal::store::{end_offset, requests};
-use triune_node::codec::Json;
 use triune_node::{
     Client, Consumer, Error, ErrorKind, FailedGuard, LocalCluster, LocalClusterBuilder, Node, Outcome, PlainStore,
     Record, RowError, Rows, Txn,
@@ -106,7 +105,6 @@ struct Divider;
 
 impl PlainStore for Divider {
     type Op = u64;
-    type Codec = Json;
     type Query = u64;
     type Reply = u64;
     type Error = RowError;

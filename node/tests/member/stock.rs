@@ -1,13 +1,11 @@
 //! A plain store that vetoes: the number of units in a warehouse.
 
-use serde::{Deserialize, Serialize};
-use triune_member::codec::Json;
 use triune_member::store::{PlainStore, RowError, Rows};
 use triune_member::users::Account;
 
 pub(crate) struct Stock;
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone)]
 pub(crate) enum Change {
     Add(u64),
     Reserve(u64),
@@ -27,7 +25,6 @@ pub(crate) enum StockError {
 
 impl PlainStore for Stock {
     type Op = Change;
-    type Codec = Json;
     type Query = ();
     type Reply = u64;
     type Error = StockError;

@@ -136,7 +136,7 @@ fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
 fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
         [17..=29, 31..=38, 48..=49, 64..=73, 96..=119, 126..=126, 130..=130, 134..=136];
-    const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 38..=43, 244..=244];
+    const OLDEST_TABLES: [RangeInclusive<u8>; 3] = [1..=5, 8..=32, 38..=44];
     const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[];
     const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
 

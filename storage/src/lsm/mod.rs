@@ -121,14 +121,6 @@ impl<S: OrderedStore> LsmStore<S> {
         &self.inner
     }
 
-    /// Whether runs were written for `table`. Views show them only if the store was opened with that table.
-    ///
-    /// # Errors
-    /// If the inner store cannot be read.
-    pub fn has_runs(&self, table: Table) -> Result<bool, StoreError> {
-        Ok(self.inner.view()?.get(manifest::OWN_TABLE, &[table.0])?.is_some())
-    }
-
     /// Does one step of a merge, and returns whether there was one. Call it when there is nothing to commit.
     ///
     /// If a step finds the disk full, merges pause until the next commit or request for a full merge. The next commit

@@ -1,25 +1,39 @@
-//! Lets every plain store take part in a transaction. Its part runs in group 0, where its veto prevents the decision.
+//! Lets the plain stores take part in a transaction. Their part runs in group 0, where a veto prevents the decision.
 
-use triune_member::store::{Op, PlainOp, PlainReply, PlainStore, PlainWrite, Reply};
+use std::convert::Infallible;
 
-use super::{Branch, Participant};
+use triune_member::store::{Op, PlainOp, Reply};
 
-impl<S: PlainStore> Participant for PlainOp<S> {
-    type Step = PlainWrite<S>;
-    type Results = Vec<S::Reply>;
+use super::{Branch, Participant, Transaction};
 
-    fn steps(&mut self, branch: Branch) -> &mut Vec<PlainWrite<S>> {
-        match branch {
-            Branch::Success => &mut self.success,
-            Branch::Failure => &mut self.failure,
-        }
+impl Transaction {
+    /// Adds the effects of plain stores to the success branch. Build and commit the transaction within
+    /// [`PlainWrites::commit`](triune_member::store::PlainWrites::commit), which supplies `op`.
+    pub fn set_plain(&mut self, op: PlainOp) {
+        self.part::<PlainPart>().op = op;
+    }
+}
+
+/// The stores' code has run already, so the part takes no steps.
+#[derive(Debug, Default)]
+struct PlainPart {
+    op: PlainOp,
+    no_steps: Vec<Infallible>,
+}
+
+impl Participant for PlainPart {
+    type Step = Infallible;
+    type Results = ();
+
+    fn steps(&mut self, _: Branch) -> &mut Vec<Infallible> {
+        &mut self.no_steps
     }
 
     fn into_op(self) -> Op {
-        self.into()
+        self.op.into()
     }
 
-    fn results(reply: Reply) -> Option<Self::Results> {
-        reply.downcast::<PlainReply<S::Reply>>().map(|replies| replies.0)
+    fn results(_: Reply) -> Option<()> {
+        Some(())
     }
 }

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
-use triune_member::store::{Plain, PlainReply};
+use triune_member::store::{Plain, PlainQuery, PlainReply};
 use triune_member::{MemberClient, PlainHandle};
 
 use self::backlog::{Backlog, Event};
@@ -98,8 +98,8 @@ impl AuditLog {
         query: AuditQuery,
         consistency: Consistency,
     ) -> Result<AuditPage, RequestError> {
-        let reply = member_client.execute(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?;
-        reply.downcast::<PlainReply<AuditPage>>().map(PlainReply::into_last).ok_or(RequestError::Unknown)
+        let call = Call::read_with::<Plain>(PlainQuery::read::<AuditStore>(query), consistency);
+        PlainReply::read_result::<AuditStore>(member_client.execute(call).await?).ok_or(RequestError::Unknown)
     }
 
     pub(super) fn export(&self, page: &mut Page) {
@@ -151,12 +151,8 @@ impl Writer {
                 continue;
             }
             id += 1;
-            let batch = AuditBatch {
-                kind: self.kind as u32,
-                member: self.member.clone(),
-                id,
-                entries: self.unconfirmed.clone(),
-            };
+            let batch =
+                AuditBatch { kind: self.kind, member: self.member.clone(), id, entries: self.unconfirmed.clone() };
             while let Err(error) = self.store.write(batch.clone()).await {
                 tracing::debug!(%error, "cannot write to the audit log; retrying");
                 sleep(RETRY_PAUSE).await;

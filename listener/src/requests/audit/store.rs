@@ -16,7 +16,6 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_member::codec::Protobuf;
 use triune_member::store::{PlainStore, Rows};
 
 use crate::requests::record::AuditKind;
@@ -40,15 +39,11 @@ pub struct AuditEntry {
 }
 
 /// The store's only write: entries of one kind from one member. It has no effect if it repeats that member's last one.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditBatch {
-    #[prost(uint32, tag = "1")]
-    pub(super) kind: u32,
-    #[prost(string, tag = "2")]
+    pub(super) kind: AuditKind,
     pub(super) member: String,
-    #[prost(fixed64, tag = "3")]
     pub(super) id: u64,
-    #[prost(message, repeated, tag = "4")]
     pub(super) entries: Vec<AuditEntry>,
 }
 
@@ -104,7 +99,6 @@ struct Partition<'a> {
 
 impl PlainStore for AuditStore {
     type Op = AuditBatch;
-    type Codec = Protobuf;
     type Query = AuditQuery;
     type Reply = AuditPage;
     type Error = Infallible;
@@ -138,7 +132,7 @@ impl PlainStore for AuditStore {
             AuditFrom::Time(ms) => (start, ms),
         };
         let stored = rows.scan_from(entry_key(kind, first)).take_while(|(key, _)| key.starts_with(&[b'e', kind]));
-        let decoded = stored.map(|(key, value)| (last_u64(key), AuditEntry::decode(value.clone()).unwrap_or_default()));
+        let decoded = stored.map(|(key, value)| (last_u64(&key), AuditEntry::decode(value).unwrap_or_default()));
 
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -176,7 +170,7 @@ impl Partition<'_> {
             return;
         }
         let prefix = usage_key(self.kind, b"");
-        let users = self.rows.scan(&prefix).map(|(key, bytes)| (last_u64(bytes), key.slice(prefix.len()..)));
+        let users = self.rows.scan(&prefix).map(|(key, bytes)| (last_u64(&bytes), key.slice(prefix.len()..)));
         let mut users = BinaryHeap::from_iter(users);
         while self.range.bytes > KIND_BYTES_MAX
             && let Some((_, user)) = users.pop()
@@ -187,7 +181,7 @@ impl Partition<'_> {
     }
 
     fn evict_oldest(&mut self, user: &[u8]) {
-        let oldest = self.rows.scan(index_prefix(self.kind, user)).next().map(|(key, _)| key.clone());
+        let oldest = self.rows.scan(index_prefix(self.kind, user)).next().map(|(key, _)| key);
         let index_key = oldest.expect("a user with bytes has an entry");
         self.rows.remove(&index_key);
         let entry = self.rows.remove(entry_key(self.kind, last_u64(&index_key))).expect("the index names an entry");
@@ -208,7 +202,7 @@ impl Partition<'_> {
     }
 
     fn save(self) {
-        let start = self.rows.scan([b'e', self.kind]).next().map_or(self.range.end, |(key, _)| last_u64(key));
+        let start = self.rows.scan([b'e', self.kind]).next().map_or(self.range.end, |(key, _)| last_u64(&key));
         put(self.rows, vec![b'r', self.kind], Range { start, ..self.range }.encode_to_vec());
     }
 }
@@ -234,10 +228,10 @@ fn last_u64(bytes: &[u8]) -> u64 {
 }
 
 fn put(rows: &mut Rows, key: Vec<u8>, value: Vec<u8>) {
-    rows.insert(key, value).expect("a row is smaller than the log entry that it came from");
+    rows.insert(key, value).expect("an entry has only names of a bounded length");
 }
 
-/// The size that a user keeps in each kind. It decides the result of a write, so it is a part of the log's format.
+/// The size that a user keeps in each kind.
 const USER_BYTES_MAX: u64 = 4 << 20;
 /// The same for all users together. The last batch may exceed it.
 const KIND_BYTES_MAX: u64 = 64 << 20;
@@ -252,7 +246,7 @@ mod tests {
 
     fn write_as(rows: &mut Rows, user: &str, kind: AuditKind, id: u64, bytes: usize) {
         let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into(), user: user.into() }];
-        AuditStore::apply(rows, AuditBatch { kind: kind as u32, member: "m0".into(), id, entries }).unwrap();
+        AuditStore::apply(rows, AuditBatch { kind, member: "m0".into(), id, entries }).unwrap();
     }
 
     fn offsets(rows: &Rows, kind: AuditKind, from: AuditFrom) -> Vec<u64> {

@@ -3,7 +3,7 @@
 //! `StoreList` keeps one [`Kind`] for each store. Through it, the member reads the constants of an `Engine` and calls its
 //! functions without `self`, such as `load` and `admit`, without knowing the type.
 
-use std::any::{TypeId, type_name};
+use std::any::type_name;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
@@ -25,7 +25,6 @@ use crate::store::{BackupGuard, Context, Engine, Groups, Op, Operation, Properti
 #[derive(Debug)]
 pub(super) struct Constants {
     pub(super) name: &'static str,
-    pub(super) type_id: TypeId,
     pub(super) id: u32,
     pub(super) numbers: RangeInclusive<u32>,
     pub(super) properties: Properties,
@@ -72,7 +71,6 @@ impl<E: Engine> Typed<E> {
     pub(super) fn new(settings: E::Settings) -> Self {
         let constants = Constants {
             name: type_name::<E>(),
-            type_id: TypeId::of::<E>(),
             id: id_of::<E>(),
             numbers: E::Op::NUMBERS,
             properties: E::PROPERTIES,

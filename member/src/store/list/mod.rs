@@ -8,7 +8,6 @@ mod instances;
 mod kind;
 mod stored;
 
-use std::any::TypeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ use crate::users::Principal;
 
 /// The stores of a member, each with its settings. All members of a cluster must have the same stores.
 ///
-/// The default has the system tables and the users. A clone shares the entries.
+/// The default has the system tables, the users and the rows of plain stores. A clone shares the entries.
 #[derive(Clone, Debug)]
 pub struct StoreList(Arc<[Arc<dyn Kind>]>);
 
@@ -93,11 +92,6 @@ impl StoreList {
             .copied()
             .chain([META_TABLE, SESSION_TABLE])
             .collect()
-    }
-
-    /// Whether the store `E` was added. Another store with the same numbers does not count.
-    pub fn contains<E: Engine>(&self) -> bool {
-        self.constants().any(|constants| constants.type_id == TypeId::of::<E>())
     }
 
     /// Like [`Self::state_tables`], with those that a state file keeps for itself.

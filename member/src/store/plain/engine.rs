@@ -1,170 +1,225 @@
-//! Runs a plain store as an [`Engine`].
+//! The [`Engine`] that holds the rows of all plain stores.
 //!
-//! A store votes on an entry before any store changes, and only running the writes shows whether they succeed. So
-//! `check` runs them, rolls them back and keeps their changes. If all stores agree, `execute` installs those changes.
-//! It calls none of the application's code, and so cannot fail.
+//! The *revision* counts the entries that have written rows. Numbers are big-endian.
+//!
+//! | key | value |
+//! |---|---|
+//! | `r`, the ID of a store, its key | the revision that has written the row in 8 bytes, then the store's value |
+//! | `v` | the revision |
 
-use std::any::type_name;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::fmt;
 use std::ops::Bound::Unbounded;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_transport::Nanos;
 
 use super::PlainStore;
-use super::op::{PlainOp, PlainWrite};
-use super::rows::{Changes, Rows};
-use crate::error::{RequestError, StateError, Veto};
+use super::claims::Claims;
+use super::op::{PlainOp, PlainRejection, Write};
+use super::query::{Draft, Kind, PlainQuery};
+use super::rows::{Row, Rows};
+use crate::error::{RequestError, StateError};
 use crate::ids::Ticket;
+use crate::random::mix;
 use crate::store::{
-    Branch, Capabilities, Context, Deferrable, Engine, Failure, Origin, Outcome, Permissions, Preconditions,
-    Properties, Setup, Step,
+    Branch, Capabilities, Context, Deferrable, Engine, Failure, LocalWork, Origin, Outcome, Permissions, Preconditions,
+    Properties, Reply, Setup, Step,
 };
 use crate::users::Account;
+use crate::value::Value;
 
-/// The [`Engine`] of the plain store `S`. Name it only for a list of stores, or for the conformance suite.
-pub struct Plain<S: PlainStore> {
-    /// `check` changes them only temporarily.
-    rows: RefCell<Rows>,
-    /// The result of the last successful `check`. It stays unused if another store rejects that entry.
-    staged: Cell<Option<Staged<S::Reply>>>,
-    /// The changes since the last flush.
-    unflushed: Changes,
+/// The [`Engine`] of all [plain stores](PlainStore). Every member has it, in group 0.
+#[derive(Debug, Default)]
+pub struct Plain {
+    rows: Rows,
+    revision: u64,
+    /// The XOR of the hashes of all rows.
+    rows_digest: u64,
+    /// The keys that have changed since the last flush.
+    unflushed: BTreeSet<Bytes>,
+    /// In a cell, because only `check` sees a stale entry.
+    claims: RefCell<Claims>,
 }
 
-struct Staged<A> {
-    changes: Changes,
-    replies: Vec<A>,
+/// The response of [`Plain`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum PlainReply {
+    /// The response to a [`PlainOp`].
+    Applied,
+    /// The response to [`PlainQuery::read`].
+    Read(Value),
+    /// The response to a [`PlainRun`](super::PlainRun).
+    Draft(Draft),
 }
 
-/// The response of a [`Plain`] store: the result of a read, or that of each write in the branch that has run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlainReply<A>(pub Vec<A>);
-
-impl<S: PlainStore> Plain<S> {
-    const TABLE: Table = Table(200 + S::ID);
-
-    fn run(rows: &mut Rows, writes: &[PlainWrite<S>]) -> Result<Vec<S::Reply>, S::Error> {
-        let mut replies = Vec::with_capacity(writes.len());
-        for write in writes {
-            S::check(rows, &write.op)?;
-            replies.push(S::apply(rows, write.op.clone())?);
-        }
-        Ok(replies)
-    }
-
-    /// Runs the application's code, and rejects the request if it panics. A write is in the log by then, so its panic
-    /// would otherwise stop every member, and again at each restart.
-    fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, RequestError> {
-        // The code can change only the rows, and `check` rolls them back.
-        catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
-            let store = type_name::<S>();
-            let formatted = panic.downcast_ref::<String>().map(String::as_str);
-            let reason = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            tracing::error!(store, reason, "a store panicked; the request is rejected");
-            RequestError::Invalid(format!("the store {store} panicked: {reason}").into())
-        })
-    }
-
-    fn veto(error: S::Error) -> RequestError {
-        RequestError::own(Veto::new(type_name::<S>(), error.into()))
+impl PlainReply {
+    /// Returns the result of a read of the store `S`, or `None` if `reply` belongs to another call.
+    pub fn read_result<S: PlainStore>(reply: Reply) -> Option<S::Reply> {
+        if let Self::Read(value) = reply.downcast()? { value.take() } else { None }
     }
 }
 
-impl<S: PlainStore> Engine for Plain<S> {
-    type Op = PlainOp<S>;
-    type Query = S::Query;
-    type Reply = PlainReply<S::Reply>;
+impl Plain {
+    /// It copies the row to its exact size, because that may stay in memory for long.
+    fn insert(&mut self, key: &[u8], value: &[u8], revision: u64) {
+        let row = Row { value: Bytes::copy_from_slice(value), revision };
+        self.set(Bytes::copy_from_slice(key), Some(row));
+    }
+
+    fn set(&mut self, key: Bytes, row: Option<Row>) {
+        self.rows_digest ^= hash(&key, row.as_ref());
+        let previous = self.rows.set(key.clone(), row);
+        self.rows_digest ^= hash(&key, previous.as_ref());
+    }
+
+    fn is_current(&self, op: &PlainOp) -> bool {
+        op.revision == self.revision || op.guards.iter().all(|guard| self.rows.holds(guard, op.revision))
+    }
+}
+
+impl Engine for Plain {
+    type Op = PlainOp;
+    type Query = PlainQuery;
+    type Reply = PlainReply;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
-    type Stored = Rows;
+    type Stored = Self;
 
-    const PROPERTIES: Properties = Properties::new(&[Self::TABLE]);
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE.with_permissions().with_preconditions();
+    const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[TABLE]) };
+    const CAPABILITIES: Capabilities<Self> =
+        Capabilities::NONE.with_permissions().with_preconditions().with_local_work();
 
-    fn load(file: &Arc<dyn OrderedStore>) -> Result<Rows, StateError> {
-        let mut rows = Rows::default();
-        file.view()?.scan(Self::TABLE, (Unbounded, Unbounded), &mut |key, value| {
-            rows.set(&Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
-            true
+    fn load(file: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
+        let mut store = Self::default();
+        let mut corrupt = None;
+        file.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, stored| {
+            match stored.split_first_chunk() {
+                Some((revision, _)) if key == REVISION_KEY => store.revision = u64::from_be_bytes(*revision),
+                Some((revision, value)) => store.insert(key, value, u64::from_be_bytes(*revision)),
+                None => corrupt = Some(key.to_vec()),
+            }
+            corrupt.is_none()
         })?;
-        Ok(rows)
+        corrupt.map_or(Ok(store), |key| Err(StateError::Corrupt { key }))
     }
 
-    fn new(rows: Rows, (): &(), _: &Setup) -> Self {
-        Self { rows: RefCell::new(rows), staged: Cell::new(None), unflushed: Changes::new() }
+    fn new(stored: Self, (): &(), _: &Setup) -> Self {
+        stored
     }
 
-    fn install(&mut self, _: &mut Context<Self>, rows: Rows) {
-        *self.rows.get_mut() = rows;
-        self.unflushed.clear();
+    fn install(&mut self, _: &mut Context<Self>, stored: Self) {
+        *self = Self { claims: RefCell::new(self.claims.take()), ..stored };
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: PlainOp<S>, _: Branch) -> Outcome<Self::Reply> {
-        let Staged { changes, replies } = self.staged.take().expect("`check` has accepted the branch");
-        for (key, value) in changes {
-            self.rows.get_mut().set(&key, value.clone());
-            self.unflushed.insert(key, value);
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: PlainOp, branch: Branch) -> Outcome<PlainReply> {
+        if branch.is_success() && !op.writes.is_empty() {
+            self.revision += 1;
+            for Write { key, value } in op.writes {
+                match value {
+                    Some(value) => self.insert(&key, &value, self.revision),
+                    None => self.set(key.clone(), None),
+                }
+                self.unflushed.insert(Bytes::copy_from_slice(&key));
+            }
         }
-        Ok(Step::Done(PlainReply(replies)))
+        Ok(Step::Done(PlainReply::Applied))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: S::Query) -> Deferrable<Self::Reply> {
-        let reply = Self::catch_panic(|| S::read(self.rows.get_mut(), query))?.map_err(Self::veto)?;
-        Ok(Some(PlainReply(vec![reply])))
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: PlainQuery) -> Deferrable<PlainReply> {
+        match query.0 {
+            Kind::Read(code) => {
+                let result = code.run(&mut self.rows);
+                self.rows.forget_reads();
+                Ok(Some(PlainReply::Read(result?)))
+            }
+            Kind::Run(run) => {
+                let draft = run.draft(&mut self.rows, self.revision);
+                let claims = self.claims.get_mut();
+                claims.expire(cx.now);
+                let blockers = claims.blockers(&draft.op);
+                if blockers.is_empty() {
+                    return Ok(Some(PlainReply::Draft(draft)));
+                }
+                claims.wait(ticket, run, blockers);
+                Ok(None)
+            }
+        }
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        for (key, value) in std::mem::take(&mut self.unflushed) {
-            batch.ops.push((Self::TABLE, key, value));
+        if self.unflushed.is_empty() {
+            return;
         }
+        for key in std::mem::take(&mut self.unflushed) {
+            let stored = self.rows.map.get(&key).map(|row| [&row.revision.to_be_bytes()[..], &row.value].concat());
+            batch.ops.push((TABLE, key, stored.map(Bytes::from)));
+        }
+        let revision = Bytes::copy_from_slice(&self.revision.to_be_bytes());
+        batch.ops.push((TABLE, Bytes::from_static(REVISION_KEY), Some(revision)));
     }
 
     fn digest(&self) -> u64 {
-        self.rows.borrow().digest()
+        self.rows_digest ^ self.revision
     }
 }
 
-impl<S: PlainStore> Permissions for Plain<S> {
-    fn may_apply(&self, account: &Account, op: &PlainOp<S>) -> Result<(), RequestError> {
-        let is_allowed = Self::catch_panic(|| op.all().all(|op| S::may_write(account, op)))?;
-        if is_allowed { Ok(()) } else { Err(RequestError::denied("write to the store", type_name::<S>().as_bytes())) }
+impl Permissions for Plain {
+    /// The caller's member has asked the application. If it has not, its replica had authentication off, or the user as
+    /// `root`. That has changed since, so the next attempt asks.
+    fn may_apply(&self, _: &Account, op: &PlainOp) -> Result<(), RequestError> {
+        if op.is_authorized { Ok(()) } else { Err(RequestError::own(PlainRejection::Stale)) }
     }
 
-    fn may_read(&self, account: &Account, query: &S::Query) -> bool {
-        Self::catch_panic(|| S::may_read(account, query)).unwrap_or(false)
+    fn may_read(&self, account: &Account, query: &PlainQuery) -> bool {
+        query.is_allowed(account)
     }
 }
 
-impl<S: PlainStore> Preconditions for Plain<S> {
-    fn check(&self, _: &Origin, op: &PlainOp<S>, branch: Branch) -> Result<(), Failure> {
-        let writes = if branch.is_success() { &op.success } else { &op.failure };
-        let mut rows = self.rows.borrow_mut();
-        let result = Self::catch_panic(|| Self::run(&mut rows, writes));
-        let changes = rows.roll_back();
-        let replies = result?.map_err(Self::veto)?;
-        self.staged.set(Some(Staged { changes, replies }));
+impl Preconditions for Plain {
+    fn check(&self, _: &Origin, op: &PlainOp, branch: Branch) -> Result<(), Failure> {
+        let mut claims = self.claims.borrow_mut();
+        if branch.is_success() && !self.is_current(op) {
+            claims.claim(op);
+            return Err(RequestError::own(PlainRejection::Stale).into());
+        }
+        claims.release(op.call);
+        if branch.is_success() && op.is_veto {
+            return Err(RequestError::own(PlainRejection::Vetoed).into());
+        }
         Ok(())
     }
 }
 
-impl<S: PlainStore> fmt::Debug for Plain<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Plain").field(&type_name::<S>()).finish()
+impl LocalWork for Plain {
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.claims.get_mut().cancel(tickets);
+    }
+
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        let claims = self.claims.get_mut();
+        claims.expire(cx.now);
+        for (ticket, run) in claims.take_ready() {
+            cx.reply(ticket, Ok(PlainReply::Draft(run.draft(&mut self.rows, self.revision))));
+        }
+        Ok(())
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        self.claims.borrow().next_expiry()
     }
 }
 
-impl<A> PlainReply<A> {
-    /// Returns the result of a read, or of the last write.
-    ///
-    /// # Panics
-    /// If this is the response to a branch without writes.
-    pub fn into_last(mut self) -> A {
-        self.0.pop().expect("each read and each write has a result")
-    }
+fn hash(key: &[u8], row: Option<&Row>) -> u64 {
+    let Some(row) = row else { return 0 };
+    let key_hash = mix(u64::from(crc32c::crc32c(key)) + 1);
+    let value_hash = mix(key_hash ^ u64::from(crc32c::crc32c(&row.value)));
+    mix(value_hash ^ row.revision)
 }
+
+const TABLE: Table = Table(44);
+const REVISION_KEY: &[u8] = b"v";

@@ -1,164 +1,116 @@
-//! The writes of a plain store in the log.
+//! The effects of plain stores in the log.
 //!
-//! | the operation's field | content |
-//! |---|---|
-//! | begins with a zero byte | after that byte, a `WriteList` |
-//! | any other | one write of the success branch, as the store's codec has encoded it |
-//!
-//! Neither JSON nor Protocol Buffers begin with a zero byte. If a write of another codec does, it is logged as a list.
+//! The operation's field is empty, and its one section is a [`PlainOp`] in Protocol Buffers.
 
-use std::any::type_name;
-use std::fmt;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::PlainStore;
-use crate::codec::Codec;
-use crate::error::BoxError;
+use super::rows::ROW;
 use crate::format::command::{Body, CommandError, Payload};
 use crate::store::engine::{Operation, Weight};
 
-/// The writes of the plain store `S` in one log entry. Each sees the changes of those before it.
-pub struct PlainOp<S: PlainStore> {
-    /// The writes that run if the compares of all stores in the entry hold.
-    pub success: Vec<PlainWrite<S>>,
-    /// The writes that run otherwise.
-    pub failure: Vec<PlainWrite<S>>,
+/// What one run of [`PlainWrites`](super::PlainWrites) has read and written. If the entry takes its failure branch, this
+/// changes nothing.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct PlainOp {
+    /// A random number that all attempts of a call share.
+    #[prost(fixed64, tag = "1")]
+    pub(super) call: u64,
+    /// How many earlier attempts were stale.
+    #[prost(uint32, tag = "2")]
+    pub(super) attempt: u32,
+    /// The revision of the rows on which the code has run.
+    #[prost(uint64, tag = "3")]
+    pub(super) revision: u64,
+    /// In the order of their keys, without overlaps.
+    #[prost(message, repeated, tag = "4")]
+    pub(super) guards: Vec<Guard>,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) writes: Vec<Write>,
+    /// Whether the code has failed. It is logged all the same: the replica may have been behind, and a guard of the
+    /// transaction, such as its idempotency key, takes precedence.
+    #[prost(bool, tag = "6")]
+    pub(super) is_veto: bool,
+    #[prost(bool, tag = "7")]
+    pub(super) adds_data: bool,
+    /// Whether the caller's permissions were checked in a linearizable read.
+    #[prost(bool, tag = "8")]
+    pub(super) is_authorized: bool,
 }
 
-/// An encoded write of the plain store `S` that is known to decode.
-pub struct PlainWrite<S: PlainStore> {
-    pub(super) op: S::Op,
-    encoded: Bytes,
+/// A range of keys that was read. It holds if it has as many rows as then, and none is newer than the operation's
+/// revision. An insertion or an update makes a newer row, and a removal alone lowers the count.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Guard {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) start: Bytes,
+    /// Exclusive.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) end: Bytes,
+    #[prost(uint64, tag = "3")]
+    pub(super) row_count: u64,
 }
 
-#[derive(Message)]
-struct WriteList {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    success: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    failure: Vec<Bytes>,
+/// The new value of a row. `None` removes it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Write {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub(super) value: Option<Bytes>,
 }
 
-impl<S: PlainStore> PlainWrite<S> {
-    /// Encodes a write, and decodes it again. In the log, one that does not decode would stop every member.
-    ///
-    /// # Errors
-    /// If either fails. For example, JSON turns NaN into `null`, which is not a number.
-    pub fn new(op: &S::Op) -> Result<Self, BoxError> {
-        Self::decode(<S::Codec as Codec<S::Op>>::encode(op)?)
-    }
-
-    /// Returns the size of the write in the log.
-    pub fn encoded_len(&self) -> usize {
-        self.encoded.len()
-    }
-
-    fn decode(encoded: Bytes) -> Result<Self, BoxError> {
-        Ok(Self { op: <S::Codec as Codec<S::Op>>::decode(&encoded)?, encoded })
-    }
+/// Why the entry of a [`PlainOp`] has changed nothing. [`PlainWrites::commit`](super::PlainWrites::commit) handles both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlainRejection {
+    /// Run the writes again.
+    #[error("another write has changed what this one has read")]
+    Stale,
+    /// Return the error in [`Draft::replies`](super::Draft::replies).
+    #[error("a store has vetoed the write")]
+    Vetoed,
 }
 
-impl<S: PlainStore> PlainOp<S> {
-    const NUMBER: u32 = 1_000 + S::ID as u32;
-
-    /// Iterates over the writes of both branches.
-    pub(super) fn all(&self) -> impl Iterator<Item = &S::Op> {
-        self.success.iter().chain(&self.failure).map(|write| &write.op)
+impl PlainOp {
+    /// Lists the keys that it both reads and writes. Of two concurrent operations that share one, only one can succeed.
+    pub(crate) fn updated_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.writes.iter().map(|write| &write.key).filter(|key| covers(&self.guards, key))
     }
 
-    fn to_field(&self) -> Bytes {
-        if let [only] = &self.success[..]
-            && self.failure.is_empty()
-            && !only.encoded.starts_with(LIST_MARK)
-        {
-            return only.encoded.clone();
-        }
-        let encoded = |writes: &[PlainWrite<S>]| Vec::from_iter(writes.iter().map(|write| write.encoded.clone()));
-        let list = WriteList { success: encoded(&self.success), failure: encoded(&self.failure) };
-        [LIST_MARK, list.encode_to_vec().as_slice()].concat().into()
+    /// Whether applying it would make an operation with these guards stale.
+    pub(super) fn breaks(&self, guards: &[Guard]) -> bool {
+        self.writes.iter().any(|write| covers(guards, &write.key))
     }
 
-    fn from_field(field: Bytes) -> Result<Self, BoxError> {
-        if !field.starts_with(LIST_MARK) {
-            return Ok(PlainWrite::<S>::decode(field)?.into());
-        }
-        let list = WriteList::decode(field.slice(LIST_MARK.len()..))?;
-        let decode = |writes: Vec<Bytes>| writes.into_iter().map(PlainWrite::decode).collect::<Result<Vec<_>, _>>();
-        Ok(Self { success: decode(list.success)?, failure: decode(list.failure)? })
+    fn is_well_formed(&self) -> bool {
+        self.guards.iter().all(|guard| guard.start < guard.end)
+            && self.writes.iter().all(|write| write.key.starts_with(&[ROW]))
     }
 }
 
-impl<S: PlainStore> Operation for PlainOp<S> {
-    const NUMBERS: RangeInclusive<u32> = Self::NUMBER..=Self::NUMBER;
+impl Operation for PlainOp {
+    const NUMBERS: RangeInclusive<u32> = NUMBER..=NUMBER;
 
     fn encode(self, body: &mut Body) {
-        body.put_encoded(Self::NUMBER, &self.to_field());
+        body.put_field(NUMBER, &());
+        body.sections.push(self.encode_to_vec().into());
     }
 
-    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
-        // The sender could decode the write, so it runs another version of the program. Skipping the write would make
-        // the replicas differ.
-        Self::from_field(field).map_err(|error| {
-            tracing::error!(store = type_name::<S>(), %error, "cannot decode a write; upgrade this program");
-            CommandError::Unknown { op: number }
-        })
+    fn decode(_: u32, _: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
+        let op = payload.next().and_then(|section| <Self as Message>::decode(section).ok());
+        op.filter(Self::is_well_formed).ok_or(CommandError::Malformed)
     }
 
     fn weight(&self) -> Weight {
-        if self.all().any(S::adds_data) { Weight::Growing } else { Weight::Neutral }
+        if self.adds_data { Weight::Growing } else { Weight::Neutral }
     }
 }
 
-impl<S: PlainStore> From<PlainWrite<S>> for PlainOp<S> {
-    fn from(write: PlainWrite<S>) -> Self {
-        Self { success: vec![write], failure: Vec::new() }
-    }
+fn covers(guards: &[Guard], key: &Bytes) -> bool {
+    let first = guards.partition_point(|guard| guard.end <= *key);
+    guards.get(first).is_some_and(|guard| guard.start <= *key)
 }
 
-// Derived implementations would require these traits of `S` itself.
-impl<S: PlainStore> Default for PlainOp<S> {
-    fn default() -> Self {
-        Self { success: Vec::new(), failure: Vec::new() }
-    }
-}
-
-impl<S: PlainStore> Clone for PlainOp<S> {
-    fn clone(&self) -> Self {
-        Self { success: self.success.clone(), failure: self.failure.clone() }
-    }
-}
-
-impl<S: PlainStore> PartialEq for PlainOp<S> {
-    fn eq(&self, other: &Self) -> bool {
-        self.success == other.success && self.failure == other.failure
-    }
-}
-
-impl<S: PlainStore> fmt::Debug for PlainOp<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PlainOp").field("success", &self.success).field("failure", &self.failure).finish()
-    }
-}
-
-impl<S: PlainStore> Clone for PlainWrite<S> {
-    fn clone(&self) -> Self {
-        Self { op: self.op.clone(), encoded: self.encoded.clone() }
-    }
-}
-
-impl<S: PlainStore> PartialEq for PlainWrite<S> {
-    fn eq(&self, other: &Self) -> bool {
-        self.encoded == other.encoded
-    }
-}
-
-impl<S: PlainStore> fmt::Debug for PlainWrite<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.encoded, f)
-    }
-}
-
-const LIST_MARK: &[u8] = &[0];
+const NUMBER: u32 = 146;

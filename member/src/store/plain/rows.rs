@@ -1,28 +1,46 @@
-//! The state of a plain store: a sorted map with a digest and an undo log.
+//! The state of the plain stores: a sorted map that records what their code reads, and can undo what it writes.
+//!
+//! All stores share the map. Outside the public methods, a key begins with [`ROW`] and the ID of its store.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Bound::{Included, Unbounded};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::op::{Guard, Write};
 use crate::format::snapshot::ROW_BYTES_MAX;
-use crate::random::mix;
 
 /// The state of a [`PlainStore`](super::PlainStore): a map from bytes to bytes, sorted by key. The methods that end in
 /// `_json` convert the values through serde.
+///
+/// A write depends on each key that it reads, even if that is missing, and on the part of a scan that it consumes. It runs
+/// again if another write changes one of those first.
 #[derive(Debug, Default)]
 pub struct Rows {
-    map: BTreeMap<Bytes, Bytes>,
-    /// The values that the running entry has replaced.
-    undo: Changes,
-    /// The XOR of the hashes of all rows.
-    digest: u64,
+    pub(super) map: BTreeMap<Bytes, Row>,
+    /// The store whose code runs.
+    pub(super) store: u8,
+    /// The rows that this code has replaced. `None` was a missing row.
+    undo: BTreeMap<Bytes, Option<Row>>,
+    reads: RefCell<Vec<Read>>,
 }
 
-/// Values by key. `None` is a missing row.
-pub(super) type Changes = BTreeMap<Bytes, Option<Bytes>>;
+#[derive(Debug)]
+pub(super) struct Row {
+    pub(super) value: Bytes,
+    /// The revision of the entry that has written it.
+    pub(super) revision: u64,
+}
+
+/// A range of keys that was read.
+#[derive(Debug)]
+struct Read {
+    start: Bytes,
+    end: Bytes,
+    includes_end: bool,
+}
 
 /// Why a row cannot be read or written. Nothing has changed. Return it from your store with `?`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +48,7 @@ pub(super) type Changes = BTreeMap<Bytes, Option<Bytes>>;
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum RowError {
     /// No snapshot could carry the row to another member. Split it into several rows.
-    #[error("a key or a value has more than {ROW_BYTES_MAX} bytes")]
+    #[error("a key or a value has more than {BYTES_MAX} bytes")]
     TooLarge,
     /// JSON cannot represent the value, for example because it contains NaN.
     #[error("cannot encode the row \"{}\": {reason}", key.escape_ascii())]
@@ -43,7 +61,10 @@ pub enum RowError {
 impl Rows {
     /// Returns the value of `key`. The copy is cheap.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
-        self.map.get(key.as_ref()).cloned()
+        let key = self.full_key(key.as_ref());
+        let value = self.map.get(&key).map(|row| row.value.clone());
+        self.reads.borrow_mut().push(Read { start: key.clone(), end: key, includes_end: true });
+        value
     }
 
     /// Decodes the value of `key`.
@@ -52,25 +73,24 @@ impl Rows {
     /// [`RowError::Decode`] if it is not a `T`.
     pub fn get_json<T: DeserializeOwned>(&self, key: impl AsRef<[u8]>) -> Result<Option<T>, RowError> {
         let key = key.as_ref();
-        self.map.get(key).map(|value| decode(key, value)).transpose()
+        self.get(key).map(|value| decode(key, &value)).transpose()
     }
 
-    /// Sets the value of `key`, and returns the previous one.
+    /// Sets the value of `key`.
     ///
     /// # Errors
-    /// [`RowError::TooLarge`] if the key or the value has more than 65 MiB.
-    pub fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Option<Bytes>, RowError> {
-        let key = key.into();
+    /// [`RowError::TooLarge`] if the key or the value has about 65 MiB or more.
+    pub fn insert(&mut self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<(), RowError> {
+        let key = key.as_ref();
         let value = value.into();
-        if key.len() > ROW_BYTES_MAX || value.len() > ROW_BYTES_MAX {
+        if key.len() > BYTES_MAX || value.len() > BYTES_MAX {
             return Err(RowError::TooLarge);
         }
-        Ok(self.set_with_undo(key, Some(value)))
+        self.stage(key, Some(value));
+        Ok(())
     }
 
     /// Sets the value of `key` to the JSON of `value`.
-    ///
-    /// All members must store the same bytes. Maps are sorted for that. A `HashSet` is not, so use a `BTreeSet`.
     ///
     /// # Errors
     /// [`RowError::Encode`] if the value could not be read back, or [`RowError::TooLarge`].
@@ -80,71 +100,133 @@ impl Rows {
     {
         let key = key.as_ref();
         let json = encode(value).map_err(|error| RowError::Encode { key: key.to_vec(), reason: error.to_string() })?;
-        // Both are copied to their exact size, because the row may stay in memory for long.
-        self.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(&json))?;
-        Ok(())
+        self.insert(key, json)
     }
 
     /// Removes `key`, and returns its value.
     pub fn remove(&mut self, key: impl AsRef<[u8]>) -> Option<Bytes> {
-        let key = self.map.get_key_value(key.as_ref())?.0.clone();
-        self.set_with_undo(key, None)
+        let value = self.get(&key)?;
+        self.stage(key.as_ref(), None);
+        Some(value)
     }
 
-    /// Lists the rows whose keys begin with `prefix`, in the order of their keys. An empty prefix lists all.
-    pub fn scan(&self, prefix: impl AsRef<[u8]>) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        let from_prefix = self.map.range::<[u8], _>((Included(prefix.as_ref()), Unbounded));
-        from_prefix.take_while(move |(key, _)| key.starts_with(prefix.as_ref()))
+    /// Lists the keys that begin with `prefix` and their values, in the order of the keys. An empty prefix lists all.
+    pub fn scan(&self, prefix: impl AsRef<[u8]>) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let start = self.full_key(prefix.as_ref());
+        let end = prefix_end(&start);
+        self.scan_range(start, end)
     }
 
     /// Like [`Self::scan`], and decodes each value.
     pub fn scan_json<T: DeserializeOwned>(
         &self,
         prefix: impl AsRef<[u8]>,
-    ) -> impl Iterator<Item = Result<(&Bytes, T), RowError>> {
-        self.scan(prefix).map(|(key, value)| decode(key, value).map(|value| (key, value)))
+    ) -> impl Iterator<Item = Result<(Bytes, T), RowError>> {
+        self.scan(prefix).map(|(key, value)| decode(&key, &value).map(|value| (key, value)))
     }
 
     /// Lists the rows from the key `first` on, in the order of their keys.
-    pub fn scan_from(&self, first: impl AsRef<[u8]>) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.map.range::<[u8], _>((Included(first.as_ref()), Unbounded))
-    }
-
-    pub(super) const fn digest(&self) -> u64 {
-        self.digest
+    pub fn scan_from(&self, first: impl AsRef<[u8]>) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.scan_range(self.full_key(first.as_ref()), prefix_end(&self.full_key(b"")))
     }
 
     /// Reverts what the public methods have changed since the last call, and returns those changes.
-    pub(super) fn roll_back(&mut self) -> Changes {
-        let mut changes = std::mem::take(&mut self.undo);
-        for (key, value) in &mut changes {
-            *value = self.set(key, value.take());
+    pub(super) fn roll_back(&mut self) -> Vec<Write> {
+        let mut writes = Vec::with_capacity(self.undo.len());
+        for (key, row) in std::mem::take(&mut self.undo) {
+            let value = self.set(key.clone(), row).map(|staged| staged.value);
+            writes.push(Write { key, value });
         }
-        changes
+        writes
     }
 
-    /// Writes or removes a row permanently, and returns its previous value.
-    pub(super) fn set(&mut self, key: &Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        self.digest ^= hash(key, value.as_deref());
-        let previous = match value {
-            Some(value) => self.map.insert(key.clone(), value),
-            None => self.map.remove(key),
-        };
-        self.digest ^= hash(key, previous.as_deref());
-        previous
+    /// Returns the guards of what was read since the last call. Roll back first, because this counts the rows.
+    pub(super) fn take_guards(&mut self) -> Vec<Guard> {
+        let mut reads = self.reads.take();
+        reads.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        let mut guards = Vec::<Guard>::new();
+        for Read { start, end, includes_end } in reads {
+            let end = if includes_end { Bytes::from([&end[..], &[0]].concat()) } else { end };
+            match guards.last_mut() {
+                Some(last) if start <= last.end => last.end = end.max(last.end.clone()),
+                _ if start < end => guards.push(Guard { start, end, row_count: 0 }),
+                // A scan that was never advanced.
+                _ => {}
+            }
+        }
+        for guard in &mut guards {
+            guard.row_count = self.guarded(guard).count() as u64;
+        }
+        guards
     }
 
-    fn set_with_undo(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        let previous = self.set(&key, value);
-        self.undo.entry(key).or_insert_with(|| previous.clone());
-        previous
+    pub(super) fn forget_reads(&mut self) {
+        self.reads.take();
+    }
+
+    /// Whether the rows of `guard` are what they were at `revision`.
+    pub(super) fn holds(&self, guard: &Guard, revision: u64) -> bool {
+        let mut count = 0;
+        for row in self.guarded(guard) {
+            if row.revision > revision {
+                return false;
+            }
+            count += 1;
+        }
+        count == guard.row_count
+    }
+
+    /// Writes or removes a row without an undo, and returns the previous one.
+    pub(super) fn set(&mut self, key: Bytes, row: Option<Row>) -> Option<Row> {
+        match row {
+            Some(row) => self.map.insert(key, row),
+            None => self.map.remove(&key),
+        }
+    }
+
+    fn stage(&mut self, key: &[u8], value: Option<Bytes>) {
+        let key = self.full_key(key);
+        let previous = self.set(key.clone(), value.map(|value| Row { value, revision: 0 }));
+        self.undo.entry(key).or_insert(previous);
+    }
+
+    /// The recorded range grows with each step. So code that takes only the first row of a queue does not conflict with
+    /// code that appends to it.
+    fn scan_range(&self, start: Bytes, end: Bytes) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let mut rows = self.map.range(start.clone()..end.clone());
+        let slot = self.reads.borrow().len();
+        self.reads.borrow_mut().push(Read { start: start.clone(), end: start, includes_end: false });
+        std::iter::from_fn(move || {
+            let next = rows.next();
+            let mut reads = self.reads.borrow_mut();
+            let read = reads.get_mut(slot).expect("the reads are kept while a scan borrows the rows");
+            read.end = next.map_or(&end, |(key, _)| key).clone();
+            read.includes_end = next.is_some();
+            next.map(|(key, row)| (key.slice(PREFIX_BYTES..), row.value.clone()))
+        })
+    }
+
+    fn guarded(&self, guard: &Guard) -> impl Iterator<Item = &Row> {
+        self.map.range::<Bytes, _>(&guard.start..&guard.end).map(|(_, row)| row)
+    }
+
+    fn full_key(&self, key: &[u8]) -> Bytes {
+        [&[ROW, self.store][..], key].concat().into()
     }
 }
 
+/// Returns the first key after all that begin with `prefix`.
+fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while end.last() == Some(&u8::MAX) {
+        end.pop();
+    }
+    *end.last_mut().expect("a full key begins with `ROW`") += 1;
+    end.into()
+}
+
 fn encode<T: Serialize + DeserializeOwned>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let mut tree = serde_json::to_value(value)?;
-    tree.sort_all_objects();
-    let json = serde_json::to_vec(&tree)?;
+    let json = serde_json::to_vec(value)?;
     serde_json::from_slice::<T>(&json)?;
     Ok(json)
 }
@@ -153,8 +235,8 @@ fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, RowError> 
     serde_json::from_slice(value).map_err(|error| RowError::Decode { key: key.to_vec(), reason: error.to_string() })
 }
 
-fn hash(key: &[u8], value: Option<&[u8]>) -> u64 {
-    let Some(value) = value else { return 0 };
-    let key_hash = mix(u64::from(crc32c::crc32c(key)) + 1);
-    mix(key_hash ^ u64::from(crc32c::crc32c(value)))
-}
+/// The first byte of each row's key.
+pub(super) const ROW: u8 = b'r';
+const PREFIX_BYTES: usize = 2;
+/// On disk, a key also has its prefix, and a value its revision.
+const BYTES_MAX: usize = ROW_BYTES_MAX - size_of::<u64>();

@@ -28,9 +28,8 @@ impl NodeBuilder {
 
     /// Adds a store of the application. It is replicated, backed up and archived with the built-in stores.
     ///
-    /// Each store needs its own [`PlainStore::ID`], and the audit log has 44. All members need the same stores. To add
-    /// one to an existing cluster, restart every member with it before its first write: a member that lacks it stops
-    /// there. Until that write, you can roll back to a program without the store.
+    /// Each store needs its own [`PlainStore::ID`], and the audit log has 44. A deployment may add, change or remove a
+    /// store. A member whose program lacks it keeps and replicates its rows.
     pub fn store<S: PlainStore>(mut self) -> Self {
         self.stores = self.stores.and_then(Stores::with::<S>);
         self
@@ -85,7 +84,7 @@ impl NodeBuilder {
                 allow_empty: false,
                 is_exact: false,
             };
-            Ok(recover(&options, &self.stores?.all)?.to_string())
+            Ok(recover(&options, &crate::stores::list())?.to_string())
         };
         blocking(force).await
     }

@@ -1,4 +1,4 @@
-//! Restores the directory of a [`Node`](super::Node), as `triune restore` does, but with the application's stores.
+//! Restores the directory of a [`Node`](super::Node), as `triune restore` does.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -69,7 +69,7 @@ impl Restore {
 
     /// Fills the member's directory. It blocks its thread.
     pub(super) fn run(&self, plan: &Plan) -> anyhow::Result<()> {
-        let Plan { config, member, stores, .. } = plan;
+        let Plan { config, member, .. } = plan;
         let dir = member.data_dir.as_path();
         check_format(dir).with_context(|| format!("data directory {}", dir.display()))?;
         // A standby needs the same as a restore: a directory with at most an unfinished restore.
@@ -80,7 +80,8 @@ impl Restore {
         let share = share.filter(|_| member.join.is_empty() || member.join_or_form);
         let share = share.context("a restored member forms a new cluster, so it cannot join one; remove node.join")?;
         let rewind = Rewind { is_exact: false, is_promotion: false };
-        let destination = Destination { dir, stores: &stores.all, scope: RestoreScope::Member(share), rewind };
+        let destination =
+            Destination { dir, stores: &crate::stores::list(), scope: RestoreScope::Member(share), rewind };
 
         let mut tiered = TieredCheck::new(config.mq.bucket.as_ref(), phase::hidden)?;
         let restored = match &self.source {

@@ -1,12 +1,14 @@
 //! An order service that needs no database, cache or broker. Each of its processes embeds a Triune member.
 //!
 //! ```text
-//! PUT /orders/7 ─▶ row, cache entry and event ─┬─▶ any process ships the order
-//!                  in one transaction          └─▶ the elected leader adds it to the revenue
+//! PUT /orders/7 ─▶ row, invoice, cache entry and event ─┬─▶ any process ships the order
+//!                  in one transaction                   └─▶ the elected leader adds it to the revenue
 //! ```
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::pin::pin;
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -14,19 +16,62 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use triune_node::{BoxError, Cache, Client, Config, Error, ErrorKind, FailedGuard, Kv, Lock, Node, Topic};
+use tokio::signal::unix::{SignalKind, signal};
+use triune_node::{
+    BoxError, Cache, Client, Config, Error, ErrorKind, FailedGuard, Kv, Lock, Node, PlainStore, Rows, Store, Topic,
+};
+
+/// `ORDERS_VERSION=2` stands for a later build of this program, so that you can try a rolling deployment.
+static IS_VERSION_2: LazyLock<bool> = LazyLock::new(|| std::env::var("ORDERS_VERSION").is_ok_and(|it| it == "2"));
 
 #[derive(Serialize, Deserialize)]
 struct Order {
     cents: u32,
     #[serde(default)]
     shipped: bool,
+    /// New in version 2.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tracking_code: Option<String>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Placed {
     id: u64,
     cents: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Invoice {
+    number: u64,
+    order: u64,
+    /// Unix time. New in version 2.
+    issued_at: Option<u64>,
+}
+
+/// A store of our own, which numbers the invoices without gaps. Its code runs only in the process that takes the order.
+struct Invoices;
+
+impl PlainStore for Invoices {
+    type Op = Placed;
+    type Query = ();
+    type Reply = Vec<Invoice>;
+    type Error = BoxError;
+
+    fn apply(rows: &mut Rows, order: Placed) -> Result<Vec<Invoice>, BoxError> {
+        if *IS_VERSION_2 && order.cents > 100_000 {
+            return Err("an order may cost at most 100,000 cents".into());
+        }
+        let number = rows.get_json::<u64>("last")?.unwrap_or(0) + 1;
+        let issued_at = IS_VERSION_2.then_some(UNIX_EPOCH.elapsed()?.as_secs());
+        let invoice = Invoice { number, order: order.id, issued_at };
+        rows.insert_json("last", &number)?;
+        rows.insert_json(format!("invoice/{number:020}"), &invoice)?;
+        Ok(vec![invoice])
+    }
+
+    fn read(rows: &Rows, (): ()) -> Result<Vec<Invoice>, BoxError> {
+        rows.scan_json("invoice/").map(|row| Ok(row?.1)).collect()
+    }
 }
 
 #[derive(Clone)]
@@ -36,6 +81,7 @@ struct Shop {
     /// Also remembers that an order does not exist.
     cached: Cache<Option<Order>>,
     events: Topic<Placed>,
+    invoices: Store<Invoices>,
 }
 
 #[tokio::main]
@@ -45,38 +91,46 @@ async fn main() -> Result<(), BoxError> {
         return Err("usage: orders CONFIG HOST:PORT".into());
     };
     let listener = TcpListener::bind(addr).await?;
-    let node = Node::builder(Config::from_file(config)?).start().await?;
+    let node = Node::builder(Config::from_file(config)?).store::<Invoices>().start().await?;
     let db = node.client();
     let shop = Shop {
         orders: db.kv("order/"),
         cached: db.cache("order:").ttl(Duration::from_secs(600)),
         events: db.topic("orders"),
+        invoices: db.store(),
         db,
     };
     let app = Router::new()
         .route("/orders/{id}", get(show_order).put(place_order))
+        .route("/invoices", get(list_invoices))
         .with_state(shop.clone())
         .nest("/triune", node.admin_routes());
 
+    let mut terminate = signal(SignalKind::terminate())?;
+    // It outlives the shutdown, which returns its job. Dropping the job before would count as a failure.
+    let shipping = pin!(repeat(async || ship_orders(&shop).await));
     tokio::select! {
         served = axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()) => served?,
-        () = repeat(async || ship_orders(&shop).await) => {}
+        () = shipping => {}
         () = repeat(async || lead(&shop, addr).await) => {}
         stopped = node.stopped() => stopped?,
         signal = tokio::signal::ctrl_c() => signal?,
+        _ = terminate.recv() => {}
     }
     Ok(node.shutdown().await?)
 }
 
 /// A client that gets no answer can repeat the request, at any process.
 async fn place_order(State(shop): State<Shop>, Path(id): Path<u64>, Json(order): Json<Order>) -> Reply<StatusCode> {
+    let placed = Placed { id, cents: order.cents };
     let txn = shop
         .db
         .txn()
         .idempotency_key(format!("order/{id}/{}", order.cents))
         .if_absent(&shop.orders, id)
         .put(&shop.orders, id, &order)
-        .send_keyed(&shop.events, id, &Placed { id, cents: order.cents })
+        .send_keyed(&shop.events, id, &placed)
+        .apply(&shop.invoices, placed)
         .set(&shop.cached, id, &Some(order));
     txn.commit().await.map_err(to_reply)?;
     Ok(StatusCode::CREATED)
@@ -90,6 +144,10 @@ async fn show_order(State(shop): State<Shop>, Path(id): Path<u64>) -> Reply<Json
     }
 }
 
+async fn list_invoices(State(shop): State<Shop>) -> Reply<Json<Vec<Invoice>>> {
+    shop.invoices.read(()).await.map(Json).map_err(to_reply)
+}
+
 /// All processes share these jobs. A job that is not acknowledged is delivered again.
 async fn ship_orders(shop: &Shop) -> Result<(), Error> {
     let mut jobs = shop.events.worker("shipping").await?;
@@ -97,7 +155,8 @@ async fn ship_orders(shop: &Shop) -> Result<(), Error> {
         let job = job?;
         let id = job.value()?.id;
         if let Some(entry) = shop.orders.get(id).await? {
-            let shipped = Order { shipped: true, ..entry.value };
+            let tracking_code = IS_VERSION_2.then(|| format!("T{id}"));
+            let shipped = Order { shipped: true, tracking_code, ..entry.value };
             let txn = shop.db.txn().if_unchanged(&entry).put(&shop.orders, id, &shipped).remove(&shop.cached, id);
             txn.commit().await?;
         }

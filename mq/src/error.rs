@@ -62,11 +62,6 @@ pub enum QueueError {
     /// Retry after deleting topics.
     #[error("there are too many partitions; delete unused topics or raise --mq-partitions-max")]
     TooManyPartitions,
-    /// Retry. The state of a producer expires a day after its last batch.
-    #[error(
-        "too many idempotent producers have written to this topic within a day; raise the limit mq.producer_states_max"
-    )]
-    TooManyProducers,
     /// Retry when other transactions have ended.
     #[error("the open transactions have too many partitions; raise the limit mq.transaction_partitions_max")]
     TooManyParticipants,

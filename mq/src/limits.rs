@@ -1,11 +1,12 @@
 //! The limits that all clients of a queue share, and the rule that divides them.
 //!
-//! 1. Nothing is evicted. At a limit, the request that would add something is rejected.
+//! 1. Data is never evicted. At a limit, the request that would add some is rejected. The states of producers are not
+//!    data: the oldest one makes room for a new one.
 //! 2. A tenant may use at most ten times what is still free. Alone, it stops at 91 %. The largest tenant is always
 //!    rejected first, and a new one gets whatever fits.
 //!
 //! The log does not say which client sent an entry, and one application may use a new connection and a new name each
-//! time. So a tenant is a topic, or a [`family`] of names.
+//! time. So a tenant is a [`family`] of names.
 //!
 //! Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998.
 
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 /// replicas at each entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SharedLimits {
-    /// Pairs of an idempotent producer and a partition. Each takes about 300 bytes.
+    /// Pairs of an idempotent producer and a partition, without those of open transactions. Each takes about 300 bytes.
     pub(crate) producer_states: usize,
     /// Transactional ids, including those that have been idle for up to 7 days. An id counts once more for each 64
     /// bytes.
@@ -52,7 +53,7 @@ impl Default for SharedLimits {
     }
 }
 
-/// How much of one limit each tenant uses. A tenant is a [`family`] of names, or the number of a topic.
+/// How much of one limit each tenant uses. A tenant is a [`family`] of names.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageByFamily {
     by_tenant: BTreeMap<u64, usize>,

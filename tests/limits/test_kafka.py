@@ -191,12 +191,12 @@ def test_measured_clients(single):
 def test_producer_states(cluster):
     broker = Broker.start(cluster)
     broker.create(FAMILIES, 1_000)
-    for _ in range(99):
+    for _ in range(101):
         producer_id, epoch = broker.producer()
         first = batch(b"v", producer_id=producer_id, producer_epoch=epoch, base_sequence=0)
         for topic in FAMILIES:
             produce(broker, topic, [first] * 1_000)
-    await_usage(cluster, broker.member, "mq.producer_states_max", 990_000)
+    assert cluster.metric(broker.member, "triune_mq_producer_states") == 1_000_000
 
 
 def test_transactional_ids(cluster):

@@ -130,9 +130,7 @@ impl From<QueueError> for Rejection {
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
             QueueError::Transaction(code) => code,
             // Every producer retries this code, and knows that nothing was stored.
-            QueueError::Storage | QueueError::TooManyProducers | QueueError::TooManyParticipants => {
-                ErrorCode::KAFKA_STORAGE_ERROR
-            }
+            QueueError::Storage | QueueError::TooManyParticipants => ErrorCode::KAFKA_STORAGE_ERROR,
         };
         Self::new(code, error)
     }

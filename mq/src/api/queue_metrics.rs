@@ -47,6 +47,11 @@ fn export_queue(page: &mut Page, stats: &QueueStats) {
     page.gauge("triune_mq_topics", "Topics in the queue", stats.topics);
     page.gauge("triune_mq_partitions", "Partitions of all topics", stats.partitions);
     page.gauge("triune_mq_producer_states", "Idempotent producers, counted once per partition", stats.producers);
+    page.counter(
+        "triune_mq_evicted_producer_states",
+        "Producer states evicted at their limit",
+        stats.evicted_producers,
+    );
     page.gauge("triune_mq_stored_bytes", "Size of the local record batches of all topics", stats.stored_bytes);
     page.gauge("triune_mq_tiered_bytes", "Size of the record batches in the bucket", stats.tiered_bytes);
     page.gauge("triune_mq_tiered_objects", "Objects in the bucket, including unused ones", stats.objects);

@@ -75,9 +75,8 @@ impl Queue {
         let offset =
             self.push(id, Batch::of_marker(marker, self.wall_time_ms(now_ms).cast_signed()).view()).base_offset;
         self.isolation.end(id, marker, offset);
-        if !marker.commit {
-            self.producers.on_abort(id, marker.producer_id);
-        }
+        self.producers.on_marker(id, marker);
+        self.drop_producers(now_ms);
     }
 
     /// Lists the idempotent and transactional producers that partitions remember. A duplicate partition is omitted.

@@ -53,7 +53,7 @@ use self::groups::subtransaction::Arrivals;
 use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
-use self::producers::{AfterRejection, Producers};
+use self::producers::Producers;
 use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::request_stamp::RequestSeqs;
 use self::rows::PartitionId;
@@ -62,7 +62,7 @@ use self::tier::Manifest;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::wire::ErrorCode;
-use crate::{Batch, BrokerChange, BrokerSettings, Bucket, QueueError, Sequence, SharedLimits, tables};
+use crate::{Batch, BrokerChange, BrokerSettings, Bucket, QueueError, SharedLimits, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -126,6 +126,8 @@ pub struct QueueStats {
     pub partitions: u64,
     /// Pairs of an idempotent producer and a partition that are remembered.
     pub producers: u64,
+    /// Such pairs that were evicted at the limit since the queue was created.
+    pub evicted_producers: u64,
     /// The records that were appended since the queue was created.
     pub records_total: u64,
     /// The size of the batches of all existing topics, without those that are only in the bucket.
@@ -148,7 +150,7 @@ struct Totals {
     next_topic: u64,
     #[prost(int64, tag = "3")]
     next_producer_id: i64,
-    /// No state of an issued producer id at or above this one has expired. Such a producer must therefore begin each
+    /// No state of an issued producer id at or above this one was dropped. Such a producer must therefore begin each
     /// partition with sequence number 0. A lower id may continue a sequence that the queue has forgotten.
     #[prost(int64, tag = "4")]
     remembered_from: i64,
@@ -173,13 +175,9 @@ struct Totals {
     freeze_id: u64,
     #[prost(uint64, tag = "22")]
     frozen_until_ms: u64,
-    /// The log time at which a topic last got a new producer state although it had used up its share of the limit.
+    /// Counts the producer states that were evicted at the limit.
     #[prost(uint64, tag = "40")]
-    paced_ms: u64,
-    /// When a producer's first batch was last rejected at the producer state limit while the list of such rejections
-    /// was full. `None` if that has never happened.
-    #[prost(uint64, optional, tag = "41")]
-    unremembered_secs: Option<u64>,
+    evicted_producers: u64,
 }
 
 impl Totals {
@@ -228,7 +226,7 @@ impl Queue {
         let topics: BTreeSet<_> = self.topics.iter().map(|topic| topic.number).collect();
         self.partitions.check_invariants(&topics);
         self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
-        self.producers.check_invariants(|id| self.partitions.get(id).end_offset());
+        self.producers.check_invariants(|id| self.partitions.get(id).end_offset(), &self.isolation);
         self.outbox.check_invariants();
         self.check_tier_invariants();
     }
@@ -489,7 +487,6 @@ impl Queue {
         };
 
         let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
-        let is_paced = self.admit_producer(id, sequence, now_ms)?;
         // If the queue has issued this id and dropped none of its state, a first batch must have sequence number 0.
         let is_remembered = (remembered_from..self.issued_below()).contains(&sequence.producer_id);
         let span = producers::Span::new(sequence, batch.last_offset_delta(), end_offset, append_time_ms);
@@ -505,12 +502,9 @@ impl Queue {
             // The producer has an open transaction here. If that aborted, consumers would skip this batch too.
             return Err(OUTSIDE_TRANSACTION);
         }
-        self.producers.record(id, sequence, span, now_ms);
-        if is_paced {
-            self.totals.paced_ms = now_ms;
-        }
+        self.producers.record(id, sequence, span, now_ms, append.batch.transaction().is_some());
         self.avoid_producer_id(sequence.producer_id);
-        self.expire_producers(now_ms);
+        self.drop_producers(now_ms);
         Ok(self.push_at(id, batch, append_time_ms))
     }
 
@@ -599,6 +593,7 @@ impl Queue {
             topics: self.topics.iter().len() as u64,
             partitions: self.topics.partitions() as u64,
             producers: self.producers.len() as u64,
+            evicted_producers: self.totals.evicted_producers,
             records_total: self.totals.records,
             stored_bytes: self.partitions.stored_bytes(),
             unwritten_bytes: self.unwritten_bytes() as u64,
@@ -610,67 +605,20 @@ impl Queue {
         self.shares.rows.limits = limits;
     }
 
-    /// Keeps the next batches of the producer from overtaking one that was rejected at a limit.
-    pub(crate) fn await_retry(&mut self, append: &Append, now_ms: u64) {
-        if let Ok(id) = self.topics.partition(&append.topic, append.partition)
-            && let Some(sequence) = append.batch.view().sequence()
-            && !self.producers.has_state(id, sequence.producer_id)
-        {
-            self.reject_first_batch(id, sequence, now_ms);
-        }
+    /// Whether a batch claims to follow others of its producer, although the partition has no state of that producer.
+    pub(crate) fn lacks_predecessor(&self, append: &Append) -> bool {
+        let Ok(id) = self.topics.partition(&append.topic, append.partition) else { return false };
+        let sequence = append.batch.view().sequence();
+        sequence.is_some_and(|sequence| sequence.first != 0 && !self.producers.has_state(id, sequence.producer_id))
     }
 
-    /// Checks that the producer has state in the partition, or may get it.
-    ///
-    /// A topic that has used its share of the limit still gets a new state periodically. Returns whether this is such a
-    /// rate-limited state, after which the next one must wait.
-    fn admit_producer(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Result<bool, QueueError> {
-        if self.producers.has_state(id, sequence.producer_id) {
-            return Ok(false);
+    /// Drops up to two producer states that have expired or exceed the limit. That is one more than a batch adds.
+    fn drop_producers(&mut self, now_ms: u64) {
+        for _ in 0..2 {
+            let Some(dropped) = self.producers.drop_oldest(now_ms, self.topics.limits.producer_states) else { return };
+            self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(Some(dropped.producer_id)));
+            self.totals.evicted_producers += u64::from(!dropped.is_expired);
         }
-
-        let states_max = self.topics.limits.producer_states;
-        let has_capacity = self.producers.has_capacity(id, states_max);
-        let is_admitted = match self.producers.compare_with_rejected(id, sequence, now_ms) {
-            // This batch follows one that was rejected. If it were stored, the retry of the rejected one would be out
-            // of sequence, and its records lost.
-            Some(AfterRejection::Overtakes) => false,
-            Some(AfterRejection::Retries) => {
-                let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
-                has_capacity || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
-            }
-            // No rejection is known for this producer. But if a recent one did not fit into the list, it may have been
-            // this producer's. Only a batch with sequence number 0 is then sure to overtake nothing.
-            None => {
-                let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_abandoned(secs, now_ms));
-                has_capacity && (knows_all || sequence.first == 0)
-            }
-        };
-        if is_admitted {
-            return Ok(!has_capacity);
-        }
-        self.reject_first_batch(id, sequence, now_ms);
-        Err(QueueError::TooManyProducers)
-    }
-
-    /// Remembers that a producer without state has had a batch rejected, so that its next ones do not overtake it.
-    fn reject_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
-        // Idle states expire only when a batch arrives. This may be the only producer that is still sending, so its
-        // rejected batches must expire them too, or capacity would never be freed.
-        self.expire_producers(now_ms);
-        if self.producers.compare_with_rejected(id, sequence, now_ms) == Some(AfterRejection::Overtakes) {
-            // The earlier rejection stays.
-            return;
-        }
-        let is_remembered = self.producers.await_retry(id, sequence, now_ms);
-        if !is_remembered {
-            self.totals.unremembered_secs = Some(now_ms / 1000);
-        }
-    }
-
-    fn expire_producers(&mut self, now_ms: u64) {
-        let dropped = self.producers.expire(now_ms);
-        self.totals.remembered_from = self.totals.remembered_from.max(self.id_above(dropped));
     }
 
     /// Like `push`. With an `append_time_ms`, all records get that timestamp.

@@ -13,20 +13,21 @@
 //! | otherwise | must follow the last one |
 //!
 //! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
-//! been dropped, any sequence number is accepted. State is dropped only after a day without appends, or with its
-//! topic. When there is too much of it, the topic that has most accepts further producers only slowly.
+//! been dropped, any sequence number is accepted.
 //!
-//! A first batch that is rejected at the limit is remembered for a while. Otherwise the producer's next batch, which
-//! may be in flight, could be admitted and overtake it.
+//! A state only guards against a retry, so it never causes a rejection. It is dropped after a day without appends, with
+//! its topic, or when it is the least recently used one at the limit. The state of an open transaction is never dropped,
+//! and does not count against the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
+use super::isolation::Isolation;
 use super::rows::{self, Malformed, PartitionId};
 use crate::wire::{ErrorCode, ProducerState};
-use crate::{QueueError, Sequence, UsageByFamily, tables};
+use crate::{Marker, QueueError, Sequence, tables};
 
 /// A partition and a producer id.
 type Key = (PartitionId, i64);
@@ -35,13 +36,8 @@ type Key = (PartitionId, i64);
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     by_key: BTreeMap<Key, Producer>,
-    /// The keys of `by_key` by the time of their last append, for their expiry.
-    by_age: BTreeSet<(u64, Key)>,
-    /// The number of states, by the topic's number.
-    counts: UsageByFamily,
-    /// The rejected first batch of pairs that have no state.
-    awaited: BTreeMap<Key, Producer>,
-    awaited_by_age: BTreeSet<(u64, Key)>,
+    /// The keys of `by_key` by their [`Producer::rank`], least recently used first.
+    by_age: BTreeMap<u64, Key>,
     dirty: BTreeSet<Key>,
 }
 
@@ -53,12 +49,12 @@ struct Producer {
     /// The last batches, oldest first.
     #[prost(message, repeated, tag = "2")]
     batches: Vec<Span>,
-    /// The log time of the last append. Whole seconds spare most appends an update of `by_age`.
+    /// The log time of the last append.
     #[prost(uint64, tag = "3")]
     used_secs: u64,
-    /// Set in the row of a rejection: a batch with this first sequence number was rejected at `used_secs`.
-    #[prost(int32, optional, tag = "4")]
-    awaited: Option<i32>,
+    /// The position in the order of eviction. `None` while the producer has an open transaction in the partition.
+    #[prost(uint64, optional, tag = "4")]
+    rank: Option<u64>,
     /// The producer's batches after `batches` may have been lost in a rewind, although they were acknowledged.
     #[prost(bool, tag = "5")]
     may_skip: bool,
@@ -80,13 +76,11 @@ pub(super) struct Span {
     precedes_abort: bool,
 }
 
-/// How a batch relates to the rejected first batch of its producer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AfterRejection {
-    /// The batch follows the rejected one, and must not be stored before it.
-    Overtakes,
-    /// The batch is the rejected one or an earlier one, or it begins another epoch.
-    Retries,
+/// A state that [`Producers::drop_oldest`] has dropped.
+pub(super) struct Dropped {
+    pub(super) producer_id: i64,
+    /// False if it was evicted at the limit.
+    pub(super) is_expired: bool,
 }
 
 impl Span {
@@ -108,12 +102,16 @@ impl Span {
 }
 
 impl Producers {
-    pub(super) fn check_invariants(&self, end_offset: impl Fn(PartitionId) -> i64) {
-        let ages =
-            |all: &BTreeMap<Key, Producer>| BTreeSet::from_iter(all.iter().map(|(key, it)| (it.used_secs, *key)));
-        assert_eq!(ages(&self.by_key), self.by_age, "a producer would expire at the wrong time");
-        assert_eq!(ages(&self.awaited), self.awaited_by_age, "a rejected batch would be forgotten at the wrong time");
-        for ((id, _), producer) in &self.by_key {
+    pub(super) fn check_invariants(&self, end_offset: impl Fn(PartitionId) -> i64, isolation: &Isolation) {
+        let ranks = BTreeMap::from_iter(self.by_key.iter().filter_map(|(key, it)| Some((it.rank?, *key))));
+        assert_eq!(ranks, self.by_age, "producers would be evicted in the wrong order");
+        for ((id, producer_id), producer) in &self.by_key {
+            let is_open = isolation.first_offset(*id, *producer_id).is_some();
+            assert_eq!(
+                producer.rank.is_none(),
+                is_open,
+                "only the states of open transactions are exempt from eviction"
+            );
             let offsets = producer.batches.iter().map(|span| span.base_offset).chain([end_offset(*id)]);
             assert!(offsets.is_sorted_by(|a, b| a < b), "a repeated batch would get an offset that it never had");
         }
@@ -123,14 +121,8 @@ impl Producers {
         let mut all = Self::default();
         rows::load(view, tables::PRODUCERS, |key, producer: Producer| {
             let key = PartitionId::from_key_with(key).ok_or(Malformed)?;
-            if producer.awaited.is_some() {
-                all.awaited_by_age.insert((producer.used_secs, key));
-                all.awaited.insert(key, producer);
-                return Ok(());
-            }
-            all.by_age.insert((producer.used_secs, key));
+            all.by_age.extend(producer.rank.map(|rank| (rank, key)));
             all.by_key.insert(key, producer);
-            all.counts.resize(key.0.topic, 0, 1);
             Ok(())
         })?;
         Ok(all)
@@ -152,53 +144,6 @@ impl Producers {
 
     pub(super) fn has_state(&self, id: PartitionId, producer_id: i64) -> bool {
         self.by_key.contains_key(&(id, producer_id))
-    }
-
-    /// Whether the partition's topic may get another state under the limit.
-    pub(super) fn has_capacity(&self, id: PartitionId, states_max: usize) -> bool {
-        self.counts.has_capacity(id.topic, 1, states_max)
-    }
-
-    /// Returns the time between new states of topics that have used their share, or `None` if nothing is free. At this
-    /// rate, the free states last until old ones expire.
-    pub(super) fn pace_ms(&self, states_max: usize) -> Option<u64> {
-        let free = states_max.saturating_sub(self.len());
-        (IDLE_SECS_MAX * 1000).checked_div(free as u64)
-    }
-
-    /// Compares a batch with its producer's rejected first batch. Returns `None` if no rejection is remembered.
-    pub(super) fn compare_with_rejected(
-        &self,
-        id: PartitionId,
-        sequence: Sequence,
-        now_ms: u64,
-    ) -> Option<AfterRejection> {
-        let rejected =
-            self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_abandoned(it.used_secs, now_ms))?;
-        let awaited = rejected.awaited?;
-        let overtakes = if rejected.epoch == i32::from(sequence.epoch) {
-            is_later(sequence.first, awaited)
-        } else {
-            // A new epoch must begin at 0. Any other number means that an earlier batch is missing.
-            sequence.first != 0
-        };
-        Some(if overtakes { AfterRejection::Overtakes } else { AfterRejection::Retries })
-    }
-
-    /// Remembers a rejected first batch. Returns false if there are too many.
-    pub(super) fn await_retry(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> bool {
-        let key = (id, sequence.producer_id);
-        let used_secs = now_ms / 1000;
-        self.stop_awaiting(key);
-        if self.awaited.len() >= AWAITED_MAX {
-            return false;
-        }
-        let epoch = sequence.epoch.into();
-        let awaited = Some(sequence.first);
-        self.awaited.insert(key, Producer { epoch, batches: Vec::new(), used_secs, awaited, may_skip: false });
-        self.awaited_by_age.insert((used_secs, key));
-        self.dirty.insert(key);
-        true
     }
 
     /// Checks a batch by the table in the header. Returns the earlier batch if this one duplicates it.
@@ -236,20 +181,23 @@ impl Producers {
     }
 
     /// Remembers a batch that is appended.
-    pub(super) fn record(&mut self, id: PartitionId, sequence: Sequence, span: Span, now_ms: u64) {
+    pub(super) fn record(
+        &mut self,
+        id: PartitionId,
+        sequence: Sequence,
+        span: Span,
+        now_ms: u64,
+        is_transactional: bool,
+    ) {
         let key = (id, sequence.producer_id);
-        let now_secs = now_ms / 1000;
-        self.stop_awaiting(key);
         let producer = self.by_key.entry(key).or_default();
-        let is_new = producer.batches.is_empty();
-        if is_new {
-            self.counts.resize(id.topic, 0, 1);
+        if let Some(rank) = producer.rank.take() {
+            self.by_age.remove(&rank);
         }
-        if is_new || producer.used_secs != now_secs {
-            self.by_age.remove(&(producer.used_secs, key));
-            self.by_age.insert((now_secs, key));
-            producer.used_secs = now_secs;
+        if !is_transactional {
+            producer.rank = Some(push_newest(&mut self.by_age, key));
         }
+        producer.used_secs = now_ms / 1000;
         if producer.epoch != i32::from(sequence.epoch) {
             producer.epoch = sequence.epoch.into();
             producer.batches.clear();
@@ -269,74 +217,61 @@ impl Producers {
         }
     }
 
-    /// Records that the producer has aborted a transaction in the partition.
-    pub(super) fn on_abort(&mut self, id: PartitionId, producer_id: i64) {
-        if let Some(producer) = self.by_key.get_mut(&(id, producer_id)) {
+    /// Records that a transaction has ended in the partition.
+    pub(super) fn on_marker(&mut self, id: PartitionId, marker: Marker) {
+        let key = (id, marker.producer_id);
+        let Some(producer) = self.by_key.get_mut(&key) else { return };
+        if producer.rank.is_none() {
+            producer.rank = Some(push_newest(&mut self.by_age, key));
+        }
+        if !marker.commit {
             for span in &mut producer.batches {
                 span.precedes_abort = true;
             }
-            self.dirty.insert((id, producer_id));
         }
+        self.dirty.insert(key);
     }
 
-    /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.
-    pub(super) fn expire(&mut self, now_ms: u64) -> Option<i64> {
-        for _ in 0..2 {
-            if let Some(&(_, key)) = self.awaited_by_age.first().filter(|(secs, _)| is_abandoned(*secs, now_ms)) {
-                self.stop_awaiting(key);
-            }
+    /// Drops the least recently used state if it has expired, or if there are more than `states_max`.
+    pub(super) fn drop_oldest(&mut self, now_ms: u64, states_max: usize) -> Option<Dropped> {
+        let key = *self.by_age.first_key_value()?.1;
+        let is_expired = (now_ms / 1000).saturating_sub(self.by_key[&key].used_secs) > IDLE_SECS_MAX;
+        if !is_expired && self.by_age.len() <= states_max {
+            return None;
         }
-        let first = self.expire_oldest(now_ms / 1000);
-        let second = self.expire_oldest(now_ms / 1000);
-        // `None` is lower than any id.
-        first.max(second)
+        self.by_age.pop_first();
+        self.by_key.remove(&key);
+        self.dirty.insert(key);
+        Some(Dropped { producer_id: key.1, is_expired })
     }
 
     /// Drops all states in a topic, and returns the highest producer id among them.
     pub(super) fn delete_topic(&mut self, topic: u64) -> Option<i64> {
         let ids = PartitionId::all_of(topic);
-        let count = self.len();
         let mut highest = None;
         for (key, producer) in self.by_key.extract_if((ids.start, 0)..(ids.end, 0), |_, _| true) {
-            self.by_age.remove(&(producer.used_secs, key));
+            if let Some(rank) = producer.rank {
+                self.by_age.remove(&rank);
+            }
             self.dirty.insert(key);
             highest = highest.max(Some(key.1));
         }
-        self.counts.resize(topic, count - self.len(), 0);
         highest
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
         for key @ (id, producer_id) in std::mem::take(&mut self.dirty) {
-            let row = self.by_key.get(&key).or_else(|| self.awaited.get(&key));
+            let row = self.by_key.get(&key);
             batch.ops.push((tables::PRODUCERS, id.key_with(producer_id), row.map(rows::encode)));
         }
     }
-
-    fn stop_awaiting(&mut self, key: Key) {
-        if let Some(rejected) = self.awaited.remove(&key) {
-            self.awaited_by_age.remove(&(rejected.used_secs, key));
-            self.dirty.insert(key);
-        }
-    }
-
-    /// Drops the oldest state if it has been idle for too long, and returns its producer id.
-    fn expire_oldest(&mut self, now_secs: u64) -> Option<i64> {
-        let (used_secs, key) = *self.by_age.first()?;
-        if now_secs.saturating_sub(used_secs) <= IDLE_SECS_MAX {
-            return None;
-        }
-        self.by_age.pop_first();
-        self.by_key.remove(&key);
-        self.counts.resize(key.0.topic, 1, 0);
-        self.dirty.insert(key);
-        Some(key.1)
-    }
 }
 
-/// Whether a producer would have retried a rejected batch by now.
-pub(super) const fn is_abandoned(rejected_secs: u64, now_ms: u64) -> bool {
-    (now_ms / 1000).saturating_sub(rejected_secs) > AWAITED_SECS_MAX
+/// Makes `key` the last to be evicted, and returns its rank.
+fn push_newest(by_age: &mut BTreeMap<u64, Key>, key: Key) -> u64 {
+    let rank = by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
+    by_age.insert(rank, key);
+    rank
 }
 
 /// Sequence numbers wrap, so half of them count as later.
@@ -353,8 +288,3 @@ const BATCHES_MAX: usize = 5;
 
 /// How long a state outlives its last append: the default of Kafka's `producer.id.expiration.ms`.
 const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
-
-/// How long a rejection is remembered: far longer than a request can be in flight.
-const AWAITED_SECS_MAX: u64 = 15 * 60;
-/// The maximum number of rejections that are remembered. They take roughly 20 MB.
-const AWAITED_MAX: usize = 100_000;

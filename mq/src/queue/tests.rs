@@ -190,89 +190,34 @@ fn write_widely(queue: &mut Queue, partitions: i32, now_ms: u64) -> usize {
 }
 
 #[test]
-#[ignore = "slow: .ci/long has it"]
-fn a_retry_is_stored_once_however_many_producers_have_written_since() {
+fn a_retry_is_recognized_until_a_whole_limit_of_newer_states_has_come() {
     let (mut queue, _) = setup();
-    create(&mut queue, "wide", 1_000).unwrap();
-    let id = queue.init_producer();
-    assert_eq!(send(&mut queue, sequence(id, 0, 0), 0), Ok(0));
-    (0..251).for_each(|_| assert_eq!(write_widely(&mut queue, 1_000, 8_000), 1_000));
-    assert_eq!(send(&mut queue, sequence(id, 0, 0), 16_000), Ok(0));
-}
-
-#[test]
-fn at_the_limit_the_topic_with_most_producers_waits_until_they_expire() {
-    let ((mut queue, _), wall_time_ms) = (setup(), 86_401_000);
     create(&mut queue, "wide", 10).unwrap();
-    (0..8).for_each(|_| _ = write_widely(&mut queue, 10, 0));
-    restart(&mut queue);
-    queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
-    assert_eq!([(); 3].map(|()| write_widely(&mut queue, 10, 1_000)), [10, 1, 0]);
-    let batch = Batch::build(&[record(1)], Some(Sequence { producer_id: 0, epoch: 0, first: 1 }));
-    assert!(queue.append(&Append { topic: "wide".into(), partition: 0, batch }, 1_000).is_ok(), "it has state");
-    let new = queue.init_producer();
-    assert_eq!([(); 2].map(|()| send(&mut queue, sequence(new, 0, 0), 1_000)), [Ok(0); 2]);
-    assert_eq!(write_widely(&mut queue, 10, wall_time_ms), 9);
-    queue.delete_topic("wide").unwrap();
-    create(&mut queue, "wide", 80).unwrap();
-    assert_eq!(write_widely(&mut queue, 80, wall_time_ms), 80);
-}
-
-/// Fills the share of `t` under a limit of 100 states.
-fn crowd(queue: &mut Queue, now_ms: u64) {
-    queue.set_limits(SharedLimits { producer_states: 100, ..SharedLimits::default() });
-    for _ in 0..91 {
-        let id = queue.init_producer();
-        send(queue, sequence(id, 0, 0), now_ms).unwrap();
-    }
-}
-
-#[test]
-#[ignore = "slow: .ci/long has it"]
-fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
-    for (first, rejections_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
-        let ((mut queue, _), wall_time_ms, at_capacity) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
-        let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
-        crowd(&mut queue, 0);
-        (0..rejections_before)
-            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), wall_time_ms - 1_000), at_capacity));
-        // The rejection itself lets old state expire.
-        assert_eq!(send(&mut queue, sequence(id, 0, first), wall_time_ms), at_capacity);
+    let limits = SharedLimits { producer_states: 100, ..SharedLimits::default() };
+    let id = queue.init_producer();
+    // The producer is older than all others, but each of its batches makes its state the newest.
+    for round in 0..3 {
+        assert_eq!(send(&mut queue, sequence(id, 0, 2 * round), 0), Ok((2 * round).into()));
         restart(&mut queue);
-        assert_eq!(send(&mut queue, sequence(id, 0, second), wall_time_ms), at_capacity);
-        assert_eq!(
-            [first, second].map(|first| send(&mut queue, sequence(id, 0, first), wall_time_ms)),
-            [Ok(182), Ok(184)]
-        );
+        queue.set_limits(limits);
+        (0..11).for_each(|_| assert_eq!(write_widely(&mut queue, 9, 0), 9));
+        assert_eq!(send(&mut queue, sequence(id, 0, 2 * round), 0), Ok((2 * round).into()), "a duplicate");
     }
+    assert_eq!((queue.stats().producers, queue.stats().evicted_producers), (100, 2 * 99));
+
+    assert_eq!(write_widely(&mut queue, 1, 0), 1);
+    assert!(!queue.producers.has_state(queue.topics.partition("t", 0).unwrap(), id));
+    assert_eq!(send(&mut queue, sequence(id, 0, 6), 0), Ok(6), "an evicted producer continues");
 }
 
 #[test]
-fn a_rejected_batch_holds_back_later_ones_for_15_minutes() {
-    for (later_secs, expected) in [(900, QueueError::TooManyProducers), (901, QueueError::OutOfOrderSequence)] {
-        let (mut queue, _) = setup();
-        crowd(&mut queue, 0);
-        let id = queue.init_producer();
-        assert_eq!(send(&mut queue, sequence(id, 0, 0), 0), Err(QueueError::TooManyProducers));
-        queue.set_limits(SharedLimits::default());
-        assert_eq!(send(&mut queue, sequence(id, 0, 2), later_secs * 1_000), Err(expected));
-    }
-}
-
-#[test]
-fn at_the_limit_a_crowded_topic_takes_new_producers_slowly() {
-    let ((mut queue, _), now_ms, at_capacity) = (setup(), 1 << 40, Err(QueueError::TooManyProducers));
-    crowd(&mut queue, now_ms);
-    let (one, other) = (queue.init_producer(), queue.init_producer());
-    assert_eq!(
-        [one, one, other, other].map(|id| send(&mut queue, sequence(id, 0, 0), now_ms)),
-        [at_capacity, Ok(182), at_capacity, at_capacity]
-    );
-    let turn_ms = now_ms + 86_400_000 / 8;
-    assert_eq!(
-        [turn_ms - 1, turn_ms].map(|now_ms| send(&mut queue, sequence(other, 0, 0), now_ms)),
-        [at_capacity, Ok(184)]
-    );
+fn the_states_shrink_to_a_lowered_limit() {
+    let (mut queue, _) = setup();
+    create(&mut queue, "wide", 50).unwrap();
+    write_widely(&mut queue, 50, 0);
+    queue.set_limits(SharedLimits { producer_states: 10, ..SharedLimits::default() });
+    assert_eq!(write_widely(&mut queue, 50, 0), 50);
+    assert_eq!(queue.stats().producers, 10);
 }
 
 #[test]

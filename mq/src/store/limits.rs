@@ -13,7 +13,7 @@ triune_member::limits! {
     QUOTA_CLIENTS [] "kafka.quota_clients_max" 10_000,
         "Maximum number of clients whose rates are measured separately";
     PRODUCER_STATES [40] "mq.producer_states_max" 1_000_000,
-        "Maximum number of pairs of an idempotent producer and a partition";
+        "Number of pairs of an idempotent producer and a partition above which the oldest is evicted";
     TRANSACTIONAL_IDS [41] "mq.transactional_ids_max" 1_000_000,
         "Maximum number of transactional ids";
     TRANSACTION_PARTITIONS [42] "mq.transaction_partitions_max" 250_000,

@@ -563,6 +563,7 @@ impl Diagnostics for MqStore {
             all.partitions = own.partitions;
         }
         all.producers += own.producers;
+        all.evicted_producers += own.evicted_producers;
         all.records_total = all.records_total.wrapping_add(own.records_total);
         all.stored_bytes += own.stored_bytes;
         all.tiered_bytes += own.tiered_bytes;
@@ -572,7 +573,10 @@ impl Diagnostics for MqStore {
         let mut used =
             SharedLimits::used(&self.queue, &self.consumer_groups.coordinator, &self.transactions.coordinator);
         for ((limit, used), (_, max)) in with_limit_rows(&mut used).into_iter().zip(with_limit_rows(&mut limits)) {
-            status.usage.record(limit.name, *used as u64, *max as u64);
+            // Producer states are evicted at their limit, so reaching it is no reason for a warning.
+            if limit.name != limits::PRODUCER_STATES.name {
+                status.usage.record(limit.name, *used as u64, *max as u64);
+            }
         }
     }
 }

@@ -68,15 +68,16 @@ impl Coordinator {
             self.branches.check(id, producer, &[partition])
         };
 
-        // The producer retries this batch, and its later batches must not overtake it.
-        if admitted == Err(AT_CAPACITY) {
-            local.queue.await_retry(append, local.stamp_ms);
-        }
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
             AT_CAPACITY => QueueError::TooManyParticipants,
             code => QueueError::Transaction(code),
         })?;
+        // In version 2, each transaction has its own epoch and begins at sequence number 0. So this batch has overtaken
+        // one that was rejected, for example at the limit on participants. Kafka has the same check.
+        if sender.v2 && local.queue.lacks_predecessor(append) {
+            return Err(QueueError::OutOfOrderSequence);
+        }
         local.queue.append_admitted(append, local.stamp_ms)
     }
 

@@ -338,6 +338,25 @@ fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
 }
 
 #[test]
+fn the_state_of_an_open_transaction_is_not_evicted() {
+    let mut broker = Broker::new(true);
+    broker.queue.set_limits(crate::SharedLimits { producer_states: 1, ..Default::default() });
+    let [late, open] = ["late", "open"].map(|id| broker.init(id));
+    let stored = broker.send("open", &record(open, 0, 1));
+    for id in ["a", "b", "c"] {
+        let other = broker.init(id);
+        broker.send(id, &record(other, 0, 1)).unwrap();
+        broker.act(id, other, COMMIT).unwrap();
+    }
+    assert_eq!(broker.queue.stats().producers, 2);
+    assert_eq!(broker.send("open", &record(open, 0, 1)), stored, "a duplicate");
+    // The queue cannot know whether this producer had state, but its transaction must begin at 0.
+    assert_eq!(broker.send("late", &record(late, 1, 1)), Err(QueueError::OutOfOrderSequence), "not overtaken");
+    broker.act("open", open, COMMIT).unwrap();
+    assert_eq!(broker.queue.stats().producers, 1);
+}
+
+#[test]
 fn long_ids_count_more() {
     let mut broker = Broker::new(true);
     broker.coordinator.limits = crate::SharedLimits { transactional_ids: 10, participants: 100, ..Default::default() };

@@ -144,13 +144,18 @@ fn a_bad_partition_does_not_hold_back_the_others() {
 }
 
 #[test]
-fn at_a_shared_limit_the_largest_user_waits_and_nothing_is_forgotten() {
-    let flags = ["--limit-override=mq.producer_states_max=100", "--limit-override=kafka.large_requests_bytes_max=3MiB"];
+fn producers_that_have_ended_never_lock_out_a_new_one() {
+    let flags = [
+        "--mq-partitions-max=1000",
+        "--limit-override=mq.producer_states_max=100",
+        "--limit-override=kafka.large_requests_bytes_max=3MiB",
+    ];
     let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &flags);
     let member = &Member { cluster, at: (leader + 1) % 3 };
     let client = &mut member.connect();
     let level = |name: &str, limit: &str| member.find_metric(&format!("limit_{name}{{limit=\"{limit}\"}}"));
-    until("the limit is logged", || (level("max", "mq.producer_states_max")? == 100).then_some(()));
+    let flags_are_logged = || level("max", "mq.partitions_max").filter(|max| *max == 1_000);
+    until("the limits are logged", flags_are_logged);
     client.create("crowded");
     let first_batch_of_a_new_producer = |client: &mut Client, topic| {
         let sequence =
@@ -159,16 +164,14 @@ fn at_a_shared_limit_the_largest_user_waits_and_nothing_is_forgotten() {
     };
     let early = first_batch_of_a_new_producer(client, "t");
     assert_eq!(client.produce(&early), Ok(0));
-    for number in 0..92 {
+    for number in 0..110 {
         let request = first_batch_of_a_new_producer(client, "crowded");
-        assert_eq!(
-            client.produce(&request),
-            if number < 90 { Ok(number) } else { Err(ErrorCode::KAFKA_STORAGE_ERROR) }
-        );
+        assert_eq!(client.produce(&request), Ok(number));
     }
     let late = first_batch_of_a_new_producer(client, "t");
-    assert_eq!([client.produce(&early), client.produce(&late)], [Ok(0), Ok(1)]);
-    until("the use is reported", || (level("used", "mq.producer_states_max")? == 92).then_some(()));
+    assert_eq!([client.produce(&late), client.produce(&late)], [Ok(1), Ok(1)]);
+    until("the evictions are counted", || (member.metric("mq_evicted_producer_states_total") == 12).then_some(()));
+    assert_eq!((member.metric("mq_producer_states"), level("used", "mq.producer_states_max")), (100, None));
 
     client.0.write_all(&[&(3_u32 << 20).to_be_bytes()[..], &vec![0; 5 << 19]].concat()).unwrap();
     until("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));

@@ -93,6 +93,6 @@ def produce(broker, topic, batches):
     raise_for_each(response.responses[0].partition_responses)
 
 
-def commit(broker, group, partitions, metadata):
+def commit(broker, group, partitions, metadata, topic="t"):
     offsets = [(partition, 0, metadata) for partition in partitions]
-    raise_for_each(broker.call(OffsetCommitRequest[5](group, -1, "", [("t", offsets)])).topics[0].partitions)
+    raise_for_each(broker.call(OffsetCommitRequest[5](group, -1, "", [(topic, offsets)])).topics[0].partitions)

@@ -217,14 +217,14 @@ def test_share_members_size(single):
 
 def test_offsets_size(cluster):
     broker = Broker.start(cluster)
-    broker.create(["t"], 10_000)
+    broker.create(["t", "u"], 10_000)
     metadata = "m" * 4_096
     with rejected("OFFSET_METADATA_TOO_LARGE"):
         commit(broker, "g", [0], metadata + "m")
     with rejected("INVALID_COMMIT_OFFSET_SIZE"):
-        for first in range(0, 8_200, 100):
-            commit(broker, "g", range(first, first + 100), metadata)
-    await_usage(cluster, broker.member, "mq.offsets_bytes_max", 31 * MIB)
+        for topic, first in itertools.product("tu", range(0, 8_200, 100)):
+            commit(broker, "g", range(first, first + 100), metadata, topic)
+    await_usage(cluster, broker.member, "mq.offsets_bytes_max", 63 * MIB)
     fill(lambda group: commit(broker, group, range(100), metadata), "COORDINATOR_LOAD_IN_PROGRESS", 250)
     await_usage(cluster, broker.member, "mq.offsets_bytes_max", 127 * MIB)
 
@@ -306,7 +306,7 @@ def test_share_poll(single):
 
 
 def test_records_in_flight(single):
-    """At 64 bytes each, 520,000 records nearly fill the limit of a share group. All together nearly fill 128 MiB."""
+    """At 64 bytes each, the records of these share groups nearly fill 128 MiB."""
     broker = Broker.start(single)
     [topic] = broker.create(["t"], 52)
     produce(broker, "t", [batch(b"v", count=10_000)] * 52)

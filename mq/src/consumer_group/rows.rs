@@ -166,7 +166,9 @@ impl Rows {
     fn count_as(&mut self, group_id: &str, key: Key<'_>, value: &[u8], bytes: usize) -> Bytes {
         let encoded = key.encode(group_id);
         let hash = crc32c::crc32c_append(crc32c::crc32c(&encoded), value).into();
-        let footprint = Footprint { hash, bytes: encoded.len() + bytes + ROW_OVERHEAD_BYTES };
+        // An offset takes a second set of entries and names, for example in the index of commits.
+        let copies = if matches!(key, Key::Offset(..)) { 2 } else { 1 };
+        let footprint = Footprint { hash, bytes: bytes + copies * (encoded.len() + ROW_OVERHEAD_BYTES) };
         let previous = self.footprints.insert(encoded.clone(), footprint).unwrap_or_default();
         self.replace(group_id, key, previous, footprint);
         encoded
@@ -226,10 +228,10 @@ impl Rows {
     }
 }
 
-/// The size below which a group counts as small: about 200 offsets or 100 members.
+/// The size below which a group counts as small: about 100 offsets or members.
 const SMALL_GROUP_BYTES: usize = 64 << 10;
 /// The limits of one group. They bound the work and the response of a request that concerns it.
 const GROUP_MEMBER_BYTES_MAX: usize = 64 << 20;
-const GROUP_OFFSET_BYTES_MAX: usize = 32 << 20;
+const GROUP_OFFSET_BYTES_MAX: usize = 64 << 20;
 /// An estimate of the map entries that hold a row in memory.
 const ROW_OVERHEAD_BYTES: usize = 256;

@@ -429,8 +429,8 @@ fn commit_widely(broker: &mut Broker, group_id: &str, count: i32) -> ErrorCode {
 #[test]
 fn one_group_has_a_limit_of_its_own() {
     let broker = &mut Broker::new();
-    assert_eq!(commit_widely(broker, "large", 9_000), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
-    assert_eq!(broker.coordinator.rows.offsets.total() >> 20, 32);
+    assert_eq!(commit_widely(broker, "large", 18_000), ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
+    assert_eq!(broker.coordinator.rows.offsets.total() >> 20, 64);
 }
 
 #[test]

@@ -460,12 +460,12 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
     let all = &mut Cluster::new();
     all.produce(0, 3);
     let settings = Settings::default().with(&[Setting::Group.set("2000").unwrap()]);
-    let wide = all.queues[FIRST].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
+    let wide = all.queues[FIRST].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 106) }, 3).unwrap();
     all.deliver_all();
     let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![RawRecord::default(); 10_000], None));
     let start =
         |share_group: &str, index| Op::Start(Start { group_id: share_group.into(), starts: [((id, index), 0)].into() });
-    let codes = (0..60).map(|partition| {
+    let codes = (0..106).map(|partition| {
         all.queues[0].append(&Append { topic: "wide".into(), partition, batch: batch.clone() }, 0).unwrap();
         let ranges = vec![OffsetRange { offsets: 0..10_000, has_records: true }];
         let (acquisitions, rules) = (vec![Acquisition { partition: (id, partition), ranges }], all.rules.clone());
@@ -474,7 +474,7 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
         all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, acquisitions, ..Acquire::default() }));
         code
     });
-    assert_eq!(codes.collect::<Vec<_>>()[52..54], [ErrorCode::NONE, ErrorCode::POLICY_VIOLATION]);
+    assert_eq!(codes.collect::<Vec<_>>()[104..], [ErrorCode::NONE, ErrorCode::POLICY_VIOLATION]);
     assert_eq!((all.poll("a", 9), all.code_in(0, start("other", 0))), (firsts(0..1), ErrorCode::NONE));
 }
 

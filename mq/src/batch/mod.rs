@@ -481,14 +481,20 @@ impl Inflated<'_> {
     pub(crate) fn filter(&self, keep: &mut dyn FnMut(&RecordView<'_>) -> bool) -> Batch {
         let mut kept = Vec::new();
         let mut count = 0;
+        let mut max_timestamp_ms = i64::MIN;
         for record in self.records().flatten().filter(|record| keep(record)) {
+            max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
             kept.extend_from_slice(record.encoded);
             count += 1;
         }
         match count {
             0 => self.batch.with_records(&[], 0, Compression::None),
             _ if count == self.batch.count() => Batch(Bytes::copy_from_slice(self.batch.0)),
-            _ => self.batch.with_records(&kept, count, self.batch.compression()),
+            _ => {
+                let mut header = self.batch.0.split_at(HEADER_BYTES).0.to_vec();
+                overwrite(&mut header, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
+                BatchView(&header).with_records(&kept, count, self.batch.compression())
+            }
         }
     }
 

@@ -8,6 +8,7 @@
 //!
 //! 1. The result starts with the batch that contains the offset, so it may include earlier records.
 //! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
+//! 3. A batch that compaction has emptied is served only alone, if the consumer could not advance otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,6 +70,16 @@ impl Fetched {
     /// Splits the records into their batches.
     pub fn batches(&self) -> impl Iterator<Item = Batch> {
         self.records.iter().cloned().flat_map(Batch::split)
+    }
+
+    /// Removes the batches without records, which only mark the end of a compacted chunk. Kafka has no such batches. If
+    /// there are no others, the last one stays, so that the consumer's position passes them.
+    fn remove_empty_batches(&mut self) {
+        let (mut kept, mut empty): (Vec<_>, Vec<_>) = self.batches().partition(|batch| batch.view().count() != 0);
+        if kept.is_empty() {
+            kept.extend(empty.pop());
+        }
+        self.records = kept.iter().map(|batch| batch.bytes().clone()).collect();
     }
 
     /// Removes the aborted transactions whose markers are among the records, together with their batches.
@@ -336,6 +347,9 @@ impl Part {
     /// Returns the result, without the aborted transactions that begin after its records.
     fn into_fetched(mut self) -> Fetched {
         self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
+        if self.cursor.has_empty_batch {
+            self.fetched.remove_empty_batches();
+        }
         self.fetched
     }
 }

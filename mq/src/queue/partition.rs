@@ -242,11 +242,19 @@ pub(super) struct Cursor {
     bytes_left: usize,
     /// The next batch is taken even if it exceeds the limit, so that a consumer always makes progress (KIP-74).
     at_least_one: bool,
+    /// Whether a batch that compaction has emptied was taken.
+    pub(super) has_empty_batch: bool,
 }
 
 impl Cursor {
     pub(super) const fn new(offsets: Range<i64>, bytes_max: usize, at_least_one: bool) -> Self {
-        Self { offset: offsets.start, end_offset: offsets.end, bytes_left: bytes_max, at_least_one }
+        Self {
+            offset: offsets.start,
+            end_offset: offsets.end,
+            bytes_left: bytes_max,
+            at_least_one,
+            has_empty_batch: false,
+        }
     }
 
     pub(super) const fn has_space_for(&self, bytes: usize) -> bool {
@@ -274,7 +282,9 @@ impl Cursor {
             }
             if self.has_space_for(batch.len()) {
                 // A batch that compaction has emptied is no progress for a consumer that advances only by records.
-                if batch.count() != 0 {
+                if batch.count() == 0 {
+                    self.has_empty_batch = true;
+                } else {
                     self.at_least_one = false;
                 }
                 len += batch.len();

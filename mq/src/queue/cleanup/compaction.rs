@@ -11,7 +11,7 @@
 //! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
 //!    `compacted_end` has an older one with its key, and removing a tombstone there cannot resurrect a value.
-//! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
+//! 3. A compacted chunk keeps its last batch, if need be without records, to mark its end. A fetch omits such a batch.
 //! 4. A compressed batch that loses records is compressed again. It is skipped if it cannot be decoded or would grow
 //!    too much. The tombstones after a skipped batch stay.
 //! 5. Aborted records replace nothing and are removed, as are commit markers. Abort markers stay: without one, a

@@ -40,7 +40,8 @@ fn clean(queue: &mut Queue, now_ms: u64) -> Vec<i64> {
     let other = queue.fetch(&fetch(&[(1, 0)], 1)).finish().remove(0);
     let mut stored = batches(queue);
     stored.extend(other.iter().flat_map(|fetched| fetched.batches()));
-    assert_eq!(stored.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>(), queue.stats().stored_bytes);
+    let unserved = queue.stats().stored_bytes - stored.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>();
+    assert_eq!(unserved % crate::batch::HEADER_BYTES as u64, 0, "only empty batches are stored but not served");
     records(queue).iter().map(|record| record.offset).collect()
 }
 
@@ -52,7 +53,7 @@ fn batches(queue: &mut Queue) -> Vec<Batch> {
     let (mut all, mut offset) = (Vec::new(), start_offset(queue));
     while offset < search(queue, 0, OffsetTarget::Latest).unwrap().0 {
         let fetched = queue.fetch(&fetch(&[(0, offset)], offset as usize % 3 * 200)).finish().remove(0).unwrap();
-        assert!(fetched.batches().any(|batch| batch.view().count() > 0), "no record from offset {offset} on");
+        assert!(fetched.batches().all(|batch| batch.view().count() > 0), "an empty batch from offset {offset} on");
         offset = fetched.batches().last().expect("a fetch makes progress").end_offset();
         all.extend(fetched.batches());
     }
@@ -210,6 +211,20 @@ fn compaction_keeps_the_last_value_and_a_tombstone_for_its_time() {
     assert_eq!(search(&mut queue, 0, OffsetTarget::Time(0)), Ok((1, 10)));
     clean(&mut queue, 150);
     assert_eq!(queue.cleaner("", 999, 999).step(), None);
+}
+
+#[test]
+fn a_compaction_in_several_steps_serves_only_batches_with_records() {
+    let (mut queue, _) = setup_with(&COMPACT);
+    let late = RawRecord { timestamp_ms: 90, ..keyed("a", Some("1")) };
+    append(&mut queue, 0, &[keyed("b", Some("1")), late]);
+    for _ in 0..8 {
+        append(&mut queue, 0, &[RawRecord { value: Some(vec![0; STEP_READ_BYTES].into()), ..keyed("a", None) }]);
+        restart(&mut queue);
+    }
+    assert_eq!(clean(&mut queue, 100), [0, 9]);
+    let headers = batches(&mut queue).into_iter().map(|batch| (batch.end_offset(), batch.view().max_timestamp_ms()));
+    assert_eq!(Vec::from_iter(headers), [(2, 10), (10, 10)]);
 }
 
 #[test]

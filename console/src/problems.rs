@@ -113,10 +113,10 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             // Quotas differ if the members' budgets do. This one is not the cause, or no longer.
             AlarmKind::Quota if !is_near_quota => problems.warning(Alert::Alarm, "Alarm NOSPACE: a member has exceeded its quota",
                 "Puts fail, although this member is below its quota. The smallest quota applies, and by default it is an eighth \
-                 of --memory-budget. When every member is below its quota, run: etcdctl alarm disarm",
+                 of --memory-budget. Delete keys, or raise it. If auto-compaction is off, then run: etcdctl alarm disarm",
             ),
             AlarmKind::Quota => problems.warning(Alert::Alarm, &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
-                "Puts fail. Delete and compact keys, or raise --etcd-quota. Then run: etcdctl alarm disarm",
+                "Puts fail. Delete keys, or raise --etcd-quota. If auto-compaction is off, also compact and run: etcdctl alarm disarm",
             ),
             AlarmKind::NoSpace => problems.warning(Alert::Alarm, "Alarm NOSPACE: raised through the etcd API",
                 "All three stores reject new data until you run: etcdctl alarm disarm",

@@ -84,9 +84,12 @@ pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Setti
     if host.stores().state_tables().contains(&TABLES.revisions) {
         return Err(Invalid { path: "etcd", expected: "one key-value store for each member; clone its client" });
     }
-    if let Some(policy) = settings.history()? {
+    let policy = settings.history()?;
+    if let Some(policy) = policy {
         auto_compaction::spawn(host, policy);
     }
+    let compacts_early = policy.is_some() && !host.is_read_only;
+    host.clears_quota_alarm = compacts_early;
     host.request_bytes_max = settings.request_bytes_max;
     host.quota_bytes = settings.quota_bytes;
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
@@ -104,6 +107,7 @@ pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Setti
         cache_bytes_max,
         read_ahead_bytes,
         deleted_pairs_bytes_max,
+        compaction_quota_bytes: compacts_early.then_some(settings.quota_bytes),
         // No limit in the store: the API limits streams and reads itself, because it knows which connection has the
         // most.
         streams_max: usize::MAX,

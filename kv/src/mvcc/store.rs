@@ -98,6 +98,8 @@ pub struct Store {
     bytes: u64,
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
     freeable: VecDeque<(Revision, u64)>,
+    /// The sum of `freeable`.
+    history_bytes: u64,
     gc: GarbageCollector,
     /// The sequence number of the latest batch.
     flush_seq: u64,
@@ -206,6 +208,7 @@ impl Store {
             last_rows: 0,
             bytes: 0,
             freeable: VecDeque::new(),
+            history_bytes: 0,
             gc: GarbageCollector {
                 done: meta.gc_revision,
                 at: pending,
@@ -273,6 +276,31 @@ impl Store {
     #[must_use]
     pub(crate) fn approx_bytes(&self) -> u64 {
         self.bytes + LEASE_BYTES * self.leases.len() as u64
+    }
+
+    /// The part of [`Self::approx_bytes`] that is only history, and that compactions will free.
+    #[must_use]
+    pub(crate) const fn history_bytes(&self) -> u64 {
+        self.history_bytes
+    }
+
+    /// Whether a compaction would free anything now. A deletion's own rows stay until a later revision exists.
+    #[must_use]
+    pub(crate) fn can_free_history(&self) -> bool {
+        self.freeable.front().is_some_and(|(revision, _)| *revision <= self.revision)
+    }
+
+    /// Returns the lowest revision at which a compaction frees `bytes`, or the current one if none frees as much.
+    #[must_use]
+    pub(crate) fn revision_that_frees(&self, bytes: u64) -> Revision {
+        let mut freed = 0;
+        for (revision, more) in &self.freeable {
+            freed += more;
+            if freed >= bytes {
+                return self.revision.min(*revision);
+            }
+        }
+        self.revision
     }
 
     /// How many keys have an entry in memory, recently deleted ones included.
@@ -520,6 +548,7 @@ impl Store {
             self.bytes -= bytes;
             return;
         }
+        self.history_bytes += bytes;
         // Nearly always at the back: only a deletion's row is free one revision later than what it deleted.
         let place = self.freeable.partition_point(|(revision, _)| *revision < at);
         match self.freeable.get_mut(place) {
@@ -549,6 +578,7 @@ impl Store {
             && revision <= at
         {
             self.bytes -= bytes;
+            self.history_bytes -= bytes;
             self.freeable.pop_front();
         }
         // Release the memory of a long history, or memory pressure would persist.

@@ -4,7 +4,7 @@
 //! leases, so that leader changes cannot extend them indefinitely.
 //!
 //! The member calls `begin` and `end` when it gains and loses the leadership, `request` for a client's request that any
-//! member has forwarded, and `tick` at the time that `next_tick` returns.
+//! member has forwarded, and `tick` at the time that `next_tick` returns. The tick also runs `early_compaction`.
 
 use bytes::Bytes;
 use triune_member::store::{Context, LeaderReply, LeaderState};
@@ -109,10 +109,14 @@ impl LeaderState for KvStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        self.lease_clock.next_deadline()
+        let compaction_at = self.early_compaction.as_ref().and_then(|early| early.due_at(&self.store));
+        self.lease_clock.next_deadline().into_iter().chain(compaction_at).min()
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
+        if let Some(op) = self.early_compaction.as_mut().and_then(|early| early.tick(cx.now, &self.store)) {
+            cx.propose(op);
+        }
         let remaining = self.lease_clock.checkpoints(cx.now, LEASES_PER_TICK);
         if !remaining.is_empty() {
             cx.propose(self.checkpoint(remaining));

@@ -140,6 +140,9 @@ pub struct Limits {
     pub deleted_pairs_bytes_max: u64,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
     pub cache_bytes_max: usize,
+    /// The member's quota, if the history may be compacted to stay below it. History then does not count against the
+    /// quota. Default `None`.
+    pub compaction_quota_bytes: Option<u64>,
 }
 
 impl Default for Limits {
@@ -155,6 +158,7 @@ impl Default for Limits {
             read_ahead_bytes: 256 << 20,
             deleted_pairs_bytes_max: 2 << 30,
             cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
+            compaction_quota_bytes: None,
         }
     }
 }

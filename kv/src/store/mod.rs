@@ -8,6 +8,7 @@
 //! slices, nothing else uses the store.
 
 pub(crate) mod compactor;
+mod early_compaction;
 mod error;
 mod lease;
 pub mod limits;
@@ -35,6 +36,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Tab
 use triune_transport::Nanos;
 
 use crate::mvcc::{self, Budget};
+use early_compaction::EarlyCompaction;
 pub use error::KvError;
 pub use lease::{Request, Response};
 pub use messages::{CACHE_PREFIX, KvReply, Limits, OFFSET_PREFIX, Op, QUEUE_PREFIX, Query, RangeRest};
@@ -78,6 +80,8 @@ pub struct KvStore {
     reads: Reads,
     /// The expiry times of the leases. It runs only at the leader.
     lease_clock: mvcc::LeaseClock,
+    /// `None` while auto-compaction is off. It runs only at the leader.
+    early_compaction: Option<EarlyCompaction>,
     /// The write that is half applied.
     paused: Option<(SlicedWrite, Receiver)>,
     /// The remaining budget for applying entries in this turn.
@@ -150,6 +154,7 @@ impl Engine for KvStore {
             store,
             reads: Reads::new(limits.clone()),
             lease_clock: mvcc::LeaseClock::new(),
+            early_compaction: limits.compaction_quota_bytes.map(EarlyCompaction::new),
             paused: None,
             write_budget: write_budget(limits.slice_work),
             physical_compactions: Vec::new(),
@@ -346,7 +351,8 @@ impl Resources for KvStore {
     }
 
     fn quota_bytes(&self) -> u64 {
-        self.store.approx_bytes()
+        let exempt_bytes = if self.early_compaction.is_some() { self.store.history_bytes() } else { 0 };
+        self.store.approx_bytes() - exempt_bytes
     }
 }
 

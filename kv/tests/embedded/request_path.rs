@@ -123,8 +123,14 @@ async fn bad_requests_are_invalid_and_a_full_store_is_exhausted() {
     assert_eq!(kind(cluster.client(0).kv::<BTreeMap<[u8; 1], ()>>("").put("a", &not_json).await), ErrorKind::Invalid);
 
     let blob = vec![0; 50 << 10];
-    until(async || blobs.put("a", &blob).await.is_err_and(|error| error.kind() == ErrorKind::Exhausted)).await;
+    // The history of these overwrites is forty times the quota.
+    for _ in 0..100 {
+        blobs.put("a", &blob).await.unwrap();
+    }
+    blobs.put("b", &blob).await.unwrap();
+    assert_eq!(kind(blobs.put("c", &blob).await), ErrorKind::Exhausted);
     assert!(blobs.delete("a").await.unwrap());
+    until(async || blobs.put("c", &blob).await.is_ok()).await;
     cluster.stop().await;
 }
 

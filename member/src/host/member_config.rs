@@ -74,6 +74,7 @@ pub(super) fn member_config(
         waiting_max: settings.limits.len(limits::WAITING_REQUESTS),
         waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), largest_request_bytes),
         quota_bytes: host.quota_bytes,
+        clears_quota_alarm: host.clears_quota_alarm,
         free_bytes_min: host.free_bytes_min,
         is_read_only: host.is_read_only,
         log_keep,

@@ -40,6 +40,8 @@ pub struct Host {
     pub request_bytes_max: usize,
     /// The size of the data under `Space::Quota` at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
+    /// Whether that alarm is cleared without an operator, when the data is below 90 % of the quota. Default false.
+    pub clears_quota_alarm: bool,
     /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
     pub free_bytes_min: u64,
     /// Makes the member a part of a frozen copy of restored data. Set it on all members, before the stores are added.
@@ -106,6 +108,7 @@ impl Host {
         Ok(Self {
             request_bytes_max,
             quota_bytes,
+            clears_quota_alarm: false,
             free_bytes_min,
             is_read_only: false,
             archive: None,

@@ -69,6 +69,8 @@ pub struct MemberLimits {
     pub request_bytes_max: usize,
     /// The size of the data under `Space::Quota` at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
     pub quota_bytes: u64,
+    /// Whether that alarm is cleared without an operator, when the data is below 90 % of the quota. Default false.
+    pub clears_quota_alarm: bool,
     /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
     pub free_bytes_min: u64,
     /// Calls that may wait for a leader, a quorum or an apply. More are rejected as `Busy`. Default 20,000.
@@ -110,6 +112,7 @@ impl Default for MemberLimits {
         Self {
             request_bytes_max: 3 << 19,
             quota_bytes: 2 << 30,
+            clears_quota_alarm: false,
             free_bytes_min: 4 << 30,
             waiting_max: LimitValues::default().len(limits::WAITING_REQUESTS),
             waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),

@@ -552,10 +552,11 @@ pub(super) struct Progress {
     pub(super) bytes: u64,
     /// Whether a store has reached its own size limit, so that the writes that need `Space::Spare` are rejected.
     pub(super) spare_is_used: bool,
-    /// Whether the alarm `NoSpace` is active. The next two fields say the same of `Quota` and `Corrupt`.
+    /// Whether the alarm `NoSpace` is active. The next field says the same of `Corrupt`.
     pub(super) no_space: bool,
-    pub(super) quota_alarm: bool,
     pub(super) corrupt: bool,
+    /// The IDs of the members that have raised the alarm `Quota`.
+    pub(super) quota_alarms: Vec<u64>,
     /// The member table. It is the same `Arc` for as long as the table does not change.
     pub(super) members: Arc<Vec<MemberRecord>>,
     /// The disks of removed members, with their peer addresses.

@@ -255,12 +255,12 @@ impl System {
         concerned
     }
 
-    /// Filters the alarms by member (0 for any) and by the name of their kind (`None` for any).
+    /// Filters the alarms by member (0 for any) and by kind (`None` for any).
     pub(crate) fn alarms_of(&self, member: u64, kind: Option<AlarmKind>) -> Vec<(u64, AlarmKind)> {
-        // Comparing names makes NOSPACE select the quota's alarm too, which clients see under that name.
-        let concerns = |(m, k): &&(u64, AlarmKind)| {
-            (member == 0 || *m == member) && kind.is_none_or(|kind| k.name() == kind.name())
-        };
+        // NOSPACE selects the quota's alarm too, which clients see under that name.
+        let selects = |kind, found| kind == found || (kind, found) == (AlarmKind::NoSpace, AlarmKind::Quota);
+        let concerns =
+            |(m, k): &&(u64, AlarmKind)| (member == 0 || *m == member) && kind.is_none_or(|kind| selects(kind, *k));
         self.alarms.iter().filter(concerns).copied().collect()
     }
 

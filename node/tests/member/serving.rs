@@ -282,6 +282,54 @@ fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
     assert_eq!(c.nodes[follower].installs, 1);
 }
 
+/// Three members with a quota of 40 kB and auto-compaction.
+fn with_auto_compaction() -> Cluster {
+    let member = MemberLimits { quota_bytes: 40_000, clears_quota_alarm: true, ..MemberLimits::default() };
+    let mut limits = Limits::from(member);
+    limits.stores.kv.compaction_quota_bytes = Some(40_000);
+    let mut c = Cluster::with(3, limits, 10_000);
+    c.settle();
+    c
+}
+
+#[test]
+fn history_is_compacted_early_and_never_raises_the_alarm() {
+    let mut c = with_auto_compaction();
+    let follower = c.a_follower();
+    for _ in 0..200 {
+        c.call(follower, put("k", &"x".repeat(1_000))).unwrap();
+    }
+    c.run_for(secs(1));
+    let mut is_readable = |revision| {
+        let range = mvcc::RangeOp { key: "k".into(), revision, ..Default::default() };
+        c.call(follower, read_call(kv::Query::Range(range), Consistency::Linearizable)).is_ok()
+    };
+    assert_eq!([170, 190].map(&mut is_readable), [false, true], "the newer half of the history stays");
+    c.check_digests();
+}
+
+#[test]
+fn the_quotas_alarm_is_cleared_when_keys_are_deleted_even_if_its_member_is_down() {
+    for is_down in [false, true] {
+        let mut c = with_auto_compaction();
+        let leader = c.leader().unwrap();
+        let follower = c.a_follower();
+        let stored =
+            (0..50).take_while(|n| c.call(follower, put(&format!("k{n}"), &"x".repeat(1_000))).is_ok()).count();
+        assert_eq!(stored, 37);
+        c.run_for(secs(5));
+        assert_eq!(c.call(leader, put("small", "v")), Err(RequestError::NoSpace), "live data fills the quota");
+
+        if is_down {
+            c.stop(follower);
+        }
+        let delete = mvcc::DeleteRangeOp { key: "k1".into(), range_end: "k2".into(), prev_kv: false };
+        c.call(leader, Call::write(kv::Op::DeleteRange(delete))).unwrap();
+        c.run_for(secs(5));
+        assert!(c.call(leader, put("small", "v")).is_ok(), "{is_down}");
+    }
+}
+
 #[test]
 fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     let limits = MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() };

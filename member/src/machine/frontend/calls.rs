@@ -359,7 +359,7 @@ impl Frontend {
         if weight == Weight::Growing && self.state.no_space {
             return Err(RequestError::NoSpace);
         }
-        if has_quota && self.state.quota_alarm {
+        if has_quota && !self.state.quota_alarms.is_empty() {
             return Err(RequestError::NoSpace);
         }
         // This write would exceed the quota. The member proposes the alarm at the end of the turn.

@@ -1,9 +1,9 @@
-//! Housekeeping, which needs no client: bootstrapping the member table, announcing addresses, raising the quota alarm,
-//! transferring leaderships at shutdown, and notifying removed members.
+//! Housekeeping, which needs no client: bootstrapping the member table, announcing addresses, raising and clearing the
+//! quota alarm, transferring leaderships at shutdown, and notifying removed members.
 //!
 //! The frontend derives these tasks from the current state after each turn, so a lost command needs no retry logic.
 
-use triune_transport::Nanos;
+use triune_transport::{Nanos, NodeId};
 
 use super::Frontend;
 use super::timing::WAIT_MAX;
@@ -72,6 +72,7 @@ impl Frontend {
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, InternalCommand::Alarm, system::Op::Alarm(op));
         }
+        self.clear_quota_alarm(now);
         // The commit of any entry after the configuration proves that a quorum has the configuration. This entry
         // records that proof.
         if self.state.established && !self.state.settled {
@@ -83,6 +84,29 @@ impl Frontend {
         }
         self.report_no_leader(turn);
         self.notify_removed(turn);
+    }
+
+    /// Clears the quota's alarm when there is space again. The margin keeps the next write from raising it again.
+    ///
+    /// Quotas can differ, so each member clears its own alarm. The leader clears that of a member that is down or removed.
+    fn clear_quota_alarm(&mut self, now: Nanos) {
+        let limits = &self.config.limits;
+        if !limits.clears_quota_alarm || self.state.bytes > limits.quota_bytes / 10 * 9 {
+            return;
+        }
+        let is_up = |member| {
+            let record = self.state.members.iter().find(|record| record.member_id == member);
+            record.is_some_and(|record| self.is_reachable(NodeId(record.disk)))
+        };
+        let may_clear = |member| member == self.state.header.member_id || (self.first().role.leads() && !is_up(member));
+        let alarm = self.state.quota_alarms.iter().copied().find(|member| may_clear(*member));
+        if let Some(member) = alarm
+            && !self.first().is_pending(InternalCommand::Alarm)
+        {
+            tracing::info!(member, "the store is below the quota again; clearing NOSPACE");
+            let op = AlarmOp { clear: true, member, alarm: alarm_number(AlarmKind::Quota) };
+            self.propose_system(now, InternalCommand::Alarm, system::Op::Alarm(op));
+        }
     }
 
     /// Begins a shutdown, and notifies the state machine and the replicator.

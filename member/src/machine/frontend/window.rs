@@ -119,7 +119,7 @@ pub(super) enum InternalCommand {
     Form,
     /// Write this member's addresses into the member table.
     Announce,
-    /// Raise the quota's alarm.
+    /// Raise or clear the quota's alarm.
     Alarm,
     /// Cancel a promotion or removal that is not possible.
     Withdraw,

@@ -88,7 +88,12 @@ impl State {
         for (member, kind) in active.difference(logged) {
             let member = format!("{member:x}");
             let alarm = kind.name();
-            tracing::error!(member, alarm, "alarm raised: remove its cause, then run `etcdctl alarm disarm`");
+            let advice = if *kind == AlarmKind::Quota {
+                "delete keys or raise --etcd-quota; if auto-compaction is off, also compact and run `etcdctl alarm disarm`"
+            } else {
+                "remove its cause, then run `etcdctl alarm disarm`"
+            };
+            tracing::error!(member, alarm, "alarm raised: {advice}");
         }
         for (member, kind) in logged.difference(active) {
             tracing::info!(member = format!("{member:x}"), alarm = kind.name(), "alarm cleared");

@@ -115,7 +115,7 @@ impl State {
             bytes: first.stores.quota_bytes(),
             spare_is_used,
             no_space: tables.is_alarmed(AlarmKind::NoSpace),
-            quota_alarm: tables.is_alarmed(AlarmKind::Quota),
+            quota_alarms: tables.alarms_of(0, Some(AlarmKind::Quota)).into_iter().map(|(member, _)| member).collect(),
             corrupt: tables.is_alarmed(AlarmKind::Corrupt),
             members: Arc::clone(&self.roster.members),
             gone: Arc::clone(&self.roster.gone),

@@ -34,6 +34,8 @@ alerts! {
     MemberDown,
     MemberBehind,
     StateRepairing,
+    StateDiverged,
+    StateDisputed,
     NoFaultTolerance,
     SettingsDiffer,
     GroupDegraded,

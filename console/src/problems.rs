@@ -88,6 +88,22 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
              members. Check the member's disk.",
         );
     }
+    if status.digests.groups_diverged > 0 {
+        problems.member_out(
+            Alert::StateDiverged,
+            "The state differs from that of a majority",
+            "The member does not serve that group until it has repaired itself. If this lasts, its log says why the \
+             repair waits.",
+        );
+    }
+    if status.digests.groups_disputed > 0 {
+        problems.no_restart(
+            Alert::StateDisputed,
+            "Replicas have different states, and no majority agrees",
+            "Nothing is repaired, and clients may get different results. Start any stopped members. Otherwise recover \
+             the cluster from the member with the right data, or from a backup.",
+        );
+    }
     if !status.has_leader {
         problems.no_restart(
             Alert::NoLeader,

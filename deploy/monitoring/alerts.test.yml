@@ -349,6 +349,20 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="TriuneSettingsDiffer", job="triune"}'}
 
+  - name: a divergence is reported after its repair too
+    interval: 1m
+    input_series:
+      - {series: 'triune_digest_mismatches_total{job="repaired", instance="a"}', values: 0x5 1x5}
+      - {series: 'triune_groups_diverged{job="waiting", instance="a"}', values: 1x10}
+      - {series: 'triune_groups_disputed{job="split", instance="a"}', values: 1x10}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneStateDiverged", job="repaired"}'}
+          - {value: 1, labels: '{alertname="TriuneStateDiverged", job="waiting"}'}
+          - {value: 1, labels: '{alertname="TriuneStateDisputed", job="split"}'}
+
   - name: a member reports problems that last
     interval: 1m
     input_series:

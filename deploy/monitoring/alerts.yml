@@ -74,6 +74,23 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} has lost a state file, and waits for a snapshot."
           runbook: docs/operating/monitoring.md#triunestaterepairing
 
+      # A repair can begin and end between two scrapes, but the other members keep their counts.
+      - alert: TriuneStateDiverged
+        expr: >-
+          max by (job) (triune_groups_diverged) > 0
+          or max by (job) (increase(triune_digest_mismatches_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica of {{ $labels.job }} has had another state than the others."
+          runbook: docs/operating/monitoring.md#triunestatediverged
+
+      - alert: TriuneStateDisputed
+        expr: max by (job) (triune_groups_disputed) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Replicas of {{ $labels.job }} have different states, and no majority agrees."
+          runbook: docs/operating/monitoring.md#triunestatedisputed
+
       - alert: TriuneNoFaultTolerance
         expr: min by (job) (triune_problems{alert="TriuneNoFaultTolerance"}) > 0
         for: 1h

@@ -133,6 +133,9 @@ fn any_seed_keeps_every_invariant() {
             summary.counters.require(&world::OF_QUIESCENCE).unwrap();
         }
     }
+    if seeds >= 200 {
+        summary.counters.require(&world::OF_DIVERGENCE).unwrap();
+    }
     if seeds >= 5_000 {
         summary.counters.require(&world::RARELY).unwrap();
         summary.counters.require(&world::OF_CORRUPTION).unwrap();

@@ -122,6 +122,15 @@ pub fn retire_segments(disk: &dyn Disk, groups: &[u32]) -> Result<Option<String>
     Ok(Some(target))
 }
 
+/// Counts the directories that [`retire_state`] and [`retire_segments`] have made, and that still exist.
+///
+/// # Errors
+/// If the disk fails.
+pub fn count_retired_states(disk: &dyn Disk) -> Result<usize, DiskError> {
+    let prefix = format!("{RETIRED}state-");
+    Ok(disk.list("")?.iter().filter(|name| name.starts_with(&prefix)).count())
+}
+
 fn next_retired_state(disk: &dyn Disk) -> Result<String, DiskError> {
     let prefix = format!("{RETIRED}state-");
     let last = disk.list("")?.iter().filter_map(|name| name.strip_prefix(&prefix)?.parse::<u32>().ok()).max();

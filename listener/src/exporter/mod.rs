@@ -142,6 +142,11 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
         "Groups that lost their local state and are waiting for a snapshot",
         status.groups_repairing,
     );
+    let digests = status.digests;
+    page.gauge("triune_groups_diverged", "Groups whose local state differs from a majority's", digests.groups_diverged);
+    page.gauge("triune_groups_disputed", "Groups whose replicas differ without a majority", digests.groups_disputed);
+    page.counter("triune_digest_confirmations", "Digests that a majority has confirmed", digests.confirmations);
+    page.counter("triune_digest_mismatches", "Digests that differed from another replica's", digests.mismatches);
     page.gauge("triune_groups_quiescent", "Idle groups whose local replica is quiescent", status.groups_quiescent);
     page.gauge(
         "triune_member_condition",

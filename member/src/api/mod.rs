@@ -22,7 +22,7 @@ use crate::placement::{Placement, Throttle};
 pub use crate::store::Reply;
 use crate::store::list::StoredState;
 pub use crate::store::status::{
-    AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports,
+    AlarmKind, Condition, DigestStatus, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports,
     ResourcePressure, Status,
 };
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
@@ -322,6 +322,9 @@ pub enum Output {
     Disconnected(NodeId),
     /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
     RemovedPeer { node: NodeId, addr: String },
+    /// The group's state differs from that of a majority of its voters, so this member no longer serves or leads it.
+    /// Move its state file aside, and restart the member.
+    Diverged(GroupId),
     /// The member has stopped for this reason.
     Fatal(Fatal),
     /// The rows of compacted revisions are removed. Defragment the file, then respond to this [`Call::Defragment`].

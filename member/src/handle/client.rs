@@ -327,6 +327,8 @@ impl MemberClient {
             Some("the disk is stalled")
         } else if status.groups_repairing > 0 {
             Some("waiting for a snapshot to replace a corrupt state file")
+        } else if status.digests.groups_diverged > 0 {
+            Some("the state differs from that of a majority")
         } else if !status.has_leader {
             Some("no leader")
         } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {

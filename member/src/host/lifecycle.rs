@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout};
 use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
-use triune_storage::Identity;
+use triune_storage::{Disk, Identity, layout};
 use triune_transport::{Binding, ClusterId, GroupId, Network, NodeId, Services, Transport};
 
 use super::bootstrap::{Bootstrap, Formed, Responder};
@@ -59,6 +59,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// It exceeds [`LAST_TASKS_TIMEOUT`], so a peer that began its repair in one round has reported that by the next.
 const REPAIR_ROUND_MS: u64 = 2_000;
+/// With this many state files moved aside, a diverged state is not repaired.
+const RETIRED_STATES_MAX: usize = 3;
 /// How long a removed member keeps responding to clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for queued messages to peers.
@@ -100,6 +102,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
     let signals = Signals {
         fatal: watch::Sender::new(None),
         corrupt: watch::Sender::new(None),
+        diverged: watch::Sender::new(None),
         drained: watch::Sender::new(false),
     };
     let disk = Arc::clone(&host.disk);
@@ -321,6 +324,7 @@ impl Lifecycle {
         self.tasks.spawn(allocator::trim_while_short(settings.memory));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
+        self.tasks.spawn(repair_divergence(self.signals.clone(), Arc::clone(disk)));
         let member_client = Arc::clone(member_client);
 
         self.tasks.spawn(async move { member_client.follow_catch_up().await });
@@ -477,7 +481,33 @@ async fn run_last_tasks(tasks: Vec<BoxFuture<'static, ()>>, member_client: &Memb
     }
 }
 
-/// Waits until a background read has found a corrupt state file and the others can replace it. Returns one of its groups.
+/// Waits until a group has diverged, and has its state file repaired like a corrupt one.
+///
+/// Each repair keeps the old file. A cause that persists, such as a binary that computes other results, would repeat
+/// the repair until the disk is full. So after a few, the operator must delete those files first.
+async fn repair_divergence(signals: Signals, disk: Arc<dyn Disk>) {
+    let Ok(Some(group)) = signals.diverged.subscribe().wait_for(Option::is_some).await.map(|group| *group) else {
+        return;
+    };
+    for attempt in 1_u64.. {
+        let disk = Arc::clone(&disk);
+        let retired = tokio::task::spawn_blocking(move || layout::count_retired_states(&*disk)).await;
+        if matches!(retired, Ok(Ok(count)) if count < RETIRED_STATES_MAX) {
+            break;
+        }
+        if attempt.is_power_of_two() {
+            tracing::error!(
+                %group,
+                "the repair waits, because earlier repairs have left too many files; remove the cause, then delete \
+                 retired-state-* from the data directory"
+            );
+        }
+        sleep(Duration::from_millis(REPAIR_ROUND_MS)).await;
+    }
+    signals.corrupt.send_replace(Some(group));
+}
+
+/// Waits until a state file is known to be corrupt and the others can replace it. Returns one of its groups.
 ///
 /// Until then this copy may be the last, so the member continues to serve what it can read.
 ///
@@ -514,7 +544,11 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
         // Exponential backoff, because a successor whose file is corrupt too transfers the leadership back.
         attempts += 1;
         if attempts.is_power_of_two() {
-            tracing::error!(%group, "serving from a corrupt state file until another member leads and no repair is running");
+            if *signals.diverged.borrow() == Some(group) {
+                tracing::error!(%group, "the repair waits until another member leads and no other repair is running");
+            } else {
+                tracing::error!(%group, "serving from a corrupt state file until another member leads and no repair is running");
+            }
             if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
                 for led in topology.led() {
                     member_client.request_with_retry(|| Request::Resign(led)).await;

@@ -28,6 +28,8 @@ pub(super) struct Signals {
     pub(super) fatal: watch::Sender<Option<Fatal>>,
     /// A group in whose state file a background read has found corruption. The member itself still works.
     pub(super) corrupt: watch::Sender<Option<GroupId>>,
+    /// A group whose state differs from that of a majority. The member no longer serves it.
+    pub(super) diverged: watch::Sender<Option<GroupId>>,
     pub(super) drained: watch::Sender<bool>,
 }
 
@@ -122,6 +124,9 @@ impl OutputSink<Output> for Outputs {
                 self.member_client.update_topology(|topology| topology.out_of_service = nodes)
             }
             Output::RemovedPeer { node, addr } => self.peers.keep_removed(node, &addr),
+            Output::Diverged(group) => {
+                self.signals.diverged.send_replace(Some(group));
+            }
             Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));
             }

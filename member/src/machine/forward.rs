@@ -325,7 +325,7 @@ const STATUS: u16 = 26;
 mod tests {
     use super::*;
     use crate::api::ReplicaProgress;
-    use crate::machine::peer_status::{Availability, HealthReport};
+    use crate::machine::peer_status::{Availability, DigestSample, HealthReport};
 
     const SYSTEM_OP: &[u8] = b"\x8a\x01\0";
 
@@ -368,6 +368,7 @@ mod tests {
                     is_repairing: false,
                     priority_penalty: 0,
                     ignores_groups: false,
+                    has_diverged: true,
                 },
                 spare_bytes: Some(7),
                 wall_ms: 1,
@@ -383,6 +384,7 @@ mod tests {
                 stand_in_disks: Vec::new(),
                 spare_memory_bytes: None,
                 blocked_groups: Vec::new(),
+                digests: vec![DigestSample { group: 1, replica: 2, epoch: 3, index: 4, digest: 5 }],
             }),
             Forward::Version(ClusterVersion(30)),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),

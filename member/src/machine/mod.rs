@@ -37,7 +37,7 @@ use triune_consensus::{
 };
 use triune_transport::{Channel, GroupId, Lane as Connection, LinkSession, Nanos, NodeId};
 
-use crate::api::{FIRST_GROUP, Fatal, Output, Request, RequestError};
+use crate::api::{DigestStatus, FIRST_GROUP, Fatal, Output, Request, RequestError};
 use crate::error::StateError;
 use crate::ids::is_data_group;
 use crate::placement::Placement;
@@ -317,6 +317,19 @@ impl Member {
     /// Returns the digest, which is equal on all members at equal position.
     pub fn digest(&self) -> u64 {
         self.state.first().digest()
+    }
+
+    /// Returns the results of comparing the digests of all groups with the other members.
+    pub fn digest_status(&self) -> DigestStatus {
+        self.replicator.digest_status()
+    }
+
+    /// Changes the group's digest permanently, as if the next entry had another result here than on the other members.
+    ///
+    /// # Panics
+    /// If the group has no replica here.
+    pub fn plant_divergence(&mut self, group: GroupId) {
+        self.state.groups.get_mut(&group).expect("the group is open").applied.extend_chain(u64::MAX);
     }
 
     /// Returns whether a large entry is half applied. Digests and stores belong to no position until it is done.

@@ -36,6 +36,25 @@ pub(crate) struct PeerStatus {
     /// The groups that need the sender although it is short of memory. A change is sent immediately.
     #[prost(uint32, repeated, tag = "10")]
     pub(crate) blocked_groups: Vec<u32>,
+    /// For groups in which the sender votes and the receiver has a replica. An unchanged one is sent once a second.
+    #[prost(message, repeated, tag = "11")]
+    pub(crate) digests: Vec<DigestSample>,
+}
+
+/// A replica's digest after one entry. See `replicator/digests.rs`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct DigestSample {
+    #[prost(uint32, tag = "1")]
+    pub(crate) group: u32,
+    /// The ID under which the replica votes.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) replica: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) epoch: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) index: u64,
+    #[prost(fixed64, tag = "5")]
+    pub(crate) digest: u64,
 }
 
 /// Whether a member can accept writes and leaderships. A change is sent immediately.
@@ -60,6 +79,9 @@ pub(crate) struct Availability {
     /// Whether it falls behind in any group for lack of memory. Other groups may still need it.
     #[prost(bool, tag = "7")]
     pub(crate) ignores_groups: bool,
+    /// Whether the state of one of its groups differs from that of a majority, and its repair has not begun.
+    #[prost(bool, tag = "8")]
+    pub(crate) has_diverged: bool,
 }
 
 /// The measurements by which members compare their latency. See `replicator/health.rs`.

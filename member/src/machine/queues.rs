@@ -15,8 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_consensus::{
-    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
-    SnapshotDescriptor, SnapshotEvent, SnapshotOp,
+    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, Position, ReadError, ReadId,
+    Role, SnapshotDescriptor, SnapshotEvent, SnapshotOp,
 };
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
@@ -234,6 +234,11 @@ pub(super) enum ToReplica {
     TableIndexMin(Index),
     /// The response to [`ToGroup::ReportStateAt`].
     StateAtCut(Box<StateAtCut>),
+    /// The group's digest after the entry at `position`, to be compared with those of the other replicas.
+    Digest {
+        position: Position,
+        digest: u64,
+    },
     /// The group's fence was raised or lifted.
     Fence {
         is_raised: bool,
@@ -326,6 +331,8 @@ pub(super) enum ToGroup {
     Input(Input),
     /// Respond with `ToReplica::StateAtCut` when exactly this index is applied. It replaces an earlier request.
     ReportStateAt(Index),
+    /// Respond with `ToReplica::Digest`.
+    SampleDigest,
     /// Drop the deferred response to the command with this sequence number, because its client no longer waits.
     Abandon(u64),
     /// Let the stores prepare the command, and respond with `ToReplica::Prepared` or `ToReplica::Reject`.
@@ -448,6 +455,8 @@ pub(super) enum ToPipeline {
     Hosted(bool),
     /// The group's state file was corrupt, missing or outdated. The group is not served until `Installed` follows.
     StateLost,
+    /// The group's state differs from that of a majority. The group is not served until the member has restarted.
+    Diverged,
     /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
     /// A peer's store asks this member, as the leader, to propose this command. It gets no response.

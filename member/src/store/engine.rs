@@ -75,7 +75,10 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
-    /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.
+    /// A hash of the state. It must be equal on all members at equal index, also after `load`, and 0 as long as the store
+    /// is unused. Members compare it, and one that differs from a majority replaces its state with a snapshot.
+    ///
+    /// It is called a few times a second, so keep it up to date in `execute` instead of computing it here.
     fn digest(&self) -> u64;
 }
 

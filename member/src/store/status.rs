@@ -128,6 +128,19 @@ impl Health {
     }
 }
 
+/// What a member has found by comparing the digests of its groups with those of their voters, since it started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct DigestStatus {
+    /// Groups whose state differs from that of a majority. They are not served here, and wait for their repair.
+    pub groups_diverged: u64,
+    /// Groups whose replicas differ while no majority agrees. They are still served, and need an operator.
+    pub groups_disputed: u64,
+    /// The log positions at which a majority had this member's digest.
+    pub confirmations: u64,
+    /// The digests, of this member or of a voter, that differed from another at the same position.
+    pub mismatches: u64,
+}
+
 /// A replica's progress, which its member reports to all others.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReplicaProgress {
@@ -220,6 +233,8 @@ pub struct Status {
     pub reports: Reports,
     /// A hash of group 0's state. It is equal on all members at equal `applied`.
     pub digest: u64,
+    /// Whether the states of all groups agree with those of the other members.
+    pub digests: DigestStatus,
     /// The active alarms, each with the ID of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
     /// How full the disks and the memory are.

@@ -199,8 +199,8 @@ thread_local! {
     pub(crate) static COORDINATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
-const TABLE: Table = Table(200);
-const KEY: &[u8] = b"value";
+pub(crate) const TABLE: Table = Table(200);
+pub(crate) const KEY: &[u8] = b"value";
 
 #[test]
 fn the_example_store_conforms() {

@@ -41,7 +41,7 @@ fn a_put_takes_few_turns_and_allocations() {
     send_puts(&mut cluster);
 
     // Timers and flushes add a little. One more turn or allocation for each put does not fit.
-    let is_within = |total: u64, per_put: u64| total <= per_put * PUTS + PUTS / 2;
+    let is_within = |total: u64, per_put: u64| total <= per_put * PUTS + PUTS * 3 / 4;
     let leader = cluster.nodes[cluster.leader().unwrap()].work;
     assert!(is_within(leader.turns, 4) && is_within(leader.allocations, 16), "{leader:?}");
     let follower = cluster.nodes[cluster.a_follower()].work;

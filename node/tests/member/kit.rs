@@ -60,6 +60,8 @@ pub(super) struct Node {
     pub(super) owed: BTreeMap<StreamId, usize>,
     pub(super) ended: BTreeMap<StreamId, RequestError>,
     pub(super) fatal: Option<Fatal>,
+    /// The groups that it has reported as diverged.
+    pub(super) diverged: Vec<GroupId>,
     pub(super) drained: bool,
     pub(super) installs: usize,
     /// Each change of whether it follows the log of a group.
@@ -102,6 +104,8 @@ pub(super) struct Cluster {
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames of this channel are lost.
     pub(super) mute: Option<Channel>,
+    /// Unless this is set, a member that reports a divergence fails the test.
+    pub(super) expects_divergence: bool,
     /// Watch credit is not returned.
     pub(super) hold_credit: bool,
     /// Flushes do not complete.
@@ -177,6 +181,7 @@ impl Cluster {
             owed: BTreeMap::new(),
             ended: BTreeMap::new(),
             fatal: None,
+            diverged: Vec::new(),
             drained: false,
             installs: 0,
             following: Vec::new(),
@@ -196,6 +201,7 @@ impl Cluster {
             bytes_per_s: None,
             cut: BTreeSet::new(),
             mute: None,
+            expects_divergence: false,
             hold_credit: false,
             hold_flushes: false,
             held_handovers: None,
@@ -275,6 +281,7 @@ impl Cluster {
             owed: BTreeMap::new(),
             ended: BTreeMap::new(),
             fatal: None,
+            diverged: Vec::new(),
             drained: false,
             installs: 0,
             following: Vec::new(),
@@ -545,6 +552,10 @@ impl Cluster {
             | Output::Defragment { .. } => {}
             Output::Lease { group, until, .. } => _ = node.leases.insert(group, until),
             Output::Following { group, is_following } => node.following.push((group, is_following)),
+            Output::Diverged(group) => {
+                assert!(self.expects_divergence, "{} has diverged in group {group}", node.name);
+                node.diverged.push(group);
+            }
             Output::Fatal(fatal) => node.fatal = Some(fatal),
             Output::Drained => node.drained = true,
             other => panic!("an output this kit does not know: {other:?}"),

@@ -14,6 +14,7 @@ mod backpressure;
 mod bandwidth;
 mod counter;
 mod degraded;
+mod divergence;
 mod entry_cost;
 mod fence;
 #[path = "../sim_member/files.rs"]

@@ -149,7 +149,8 @@ impl Frontend {
             return Err(RequestError::NotLeader);
         }
         // Group 0 has the users, so no permission can be checked without its state.
-        let is_state_lost = self.repairing.contains(&group) || self.repairing.contains(&FIRST_GROUP);
+        let is_unusable = |group| self.repairing.contains(&group) || self.diverged.contains(&group);
+        let is_state_lost = is_unusable(group) || is_unusable(FIRST_GROUP);
         if is_state_lost && !matches!(call, Call::Status | Call::Groups | Call::Placement) {
             return Err(RequestError::NoLeader);
         }

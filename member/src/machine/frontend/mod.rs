@@ -104,6 +104,8 @@ pub(super) struct Frontend {
     spare_memory_bytes: BTreeMap<NodeId, u64>,
     /// The groups whose state waits for a snapshot.
     repairing: BTreeSet<GroupId>,
+    /// The groups whose state differs from that of a majority.
+    diverged: BTreeSet<GroupId>,
     gossip: GossipTable,
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
@@ -157,6 +159,7 @@ impl Frontend {
             spare_bytes: BTreeMap::new(),
             spare_memory_bytes: BTreeMap::new(),
             repairing: BTreeSet::new(),
+            diverged: BTreeSet::new(),
             gossip: GossipTable::default(),
             table_changed: false,
             pipelines: [(FIRST_GROUP, config.new_pipeline(FIRST_GROUP))].into(),
@@ -320,6 +323,9 @@ impl Frontend {
                 tracing::warn!(%group, "the state is lost; voting, but neither leading nor serving until a leader sends a snapshot");
                 self.repairing.insert(group);
             }
+            ToPipeline::Diverged => {
+                self.diverged.insert(group);
+            }
             ToPipeline::ReadReady { id, outcome } => pipeline.reads.on_read_index(turn, id, outcome),
             ToPipeline::Response { req, response } => {
                 let stores = self.config.stores.clone();
@@ -376,7 +382,7 @@ impl Frontend {
         req: u64,
         request: LeaderRequest,
     ) {
-        if !self.pipeline(group).role.leads() || self.check_can_wait().is_err() {
+        if !self.pipeline(group).role.leads() || self.diverged.contains(&group) || self.check_can_wait().is_err() {
             return turn.send(node, group, &Forward::Response { req, response: None });
         }
         let ticket = Ticket::Peer { node, req };

@@ -5,7 +5,7 @@
 //!
 //! | the member stops following | if |
 //! |---|---|
-//! | immediately | it has a [`StorageFault`] or no memory for the group, or the group's state was corrupt and is not repaired yet |
+//! | immediately | it has a [`StorageFault`] or no memory for the group, or the group's state is corrupt or diverged and not repaired yet |
 //! | after more than an election timeout | it does not hear from a leader, or leads and does not hear from a quorum |
 //! | after the same time | it applies nothing, because it needs a snapshot or its own work is stuck |
 //!
@@ -94,7 +94,7 @@ impl Replicator {
         slot.follow.reviewed_at = turn.now;
         let has_timed_out = has_failed_twice && turn.now.since(confirmed_at) >= timeout;
         let fault = self.following.fault;
-        let has_state = slot.follow.applied >= slot.follow.base;
+        let has_state = slot.follow.applied >= slot.follow.base && !self.digests.diverged.contains(&group);
         // The leader's other frames still arrive, so an ignored group would seem to be in contact.
         let is_following = fault.is_none() && has_state && !has_timed_out && !self.space.ignores_group(group);
         if slot.set_following(turn, group, is_following) {

@@ -473,6 +473,7 @@ impl Replicator {
         self.review_following(turn);
         self.review_suspicion(now, &voters);
         self.expire_statuses(now);
+        self.review_digests(turn);
         self.broadcast_status(turn);
         self.publish_stuck(turn);
         self.publish_slow(turn);

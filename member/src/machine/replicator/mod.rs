@@ -16,6 +16,7 @@
 //! | `eviction` | evicts a leader whose links are too bad for a leadership transfer |
 //! | `followers` | reports to the frontend which members respond to group 0's leader, and which have caught up |
 //! | `following` | notifies the stores and the ports when this member does not follow a log |
+//! | `digests` | finds a replica whose state differs from that of a majority, and takes it out of service |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
 //! | `sync_times` | how long the entries of a request took to sync |
@@ -23,6 +24,7 @@
 
 mod clock;
 mod cut;
+mod digests;
 mod eviction;
 mod followers;
 mod following;
@@ -59,6 +61,7 @@ use crate::placement::Transferred;
 use crate::random::{Rng, mix};
 pub(super) use clock::Clocks;
 use cut::Cuts;
+use digests::{Digests, Samples};
 use eviction::LastVote;
 use followers::Followers;
 use following::{FollowState, Following};
@@ -97,6 +100,7 @@ pub(super) struct Replicator {
     pacing: Pacing,
     /// The groups whose state waits for a snapshot.
     repairing: BTreeSet<GroupId>,
+    digests: Digests,
     /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
     cuts: Cuts,
@@ -142,6 +146,7 @@ struct ReplicaSlot {
     synced: IoSeq,
     sync_times: SyncTimes,
     follow: FollowState,
+    samples: Samples,
     /// The commit index when `placement` last found that another member should lead. That member must reach it first.
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
@@ -187,6 +192,7 @@ impl Replicator {
             following: Following::default(),
             pacing: Pacing::default(),
             repairing: BTreeSet::new(),
+            digests: Digests::default(),
             clocks,
             clock_disagrees: false,
             rng: Rng::new(mix(boot)),
@@ -321,6 +327,7 @@ impl Replicator {
             synced: written,
             sync_times: SyncTimes::default(),
             follow: FollowState::new(&view),
+            samples: Samples::default(),
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
             unfit_transfer_at: None,
@@ -363,6 +370,7 @@ impl Replicator {
             }
             ToReplica::Applied { upto, stamp_ms } => {
                 slot.proposals.last_stamp_ms = slot.proposals.last_stamp_ms.max(stamp_ms);
+                slot.samples.on_state_changed();
                 self.clocks.on_stamp(stamp_ms);
                 self.health.applies.complete(turn.now, group, upto.0);
                 if group == FIRST_GROUP {
@@ -382,6 +390,7 @@ impl Replicator {
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
             ToReplica::StateAtCut(state) => self.on_state_at_cut(turn, group, &state),
+            ToReplica::Digest { position, digest } => self.on_own_digest(turn, group, position, digest),
             ToReplica::Fence { is_raised } => {
                 slot.is_fenced = is_raised;
                 if self.factory.is_leased {
@@ -403,6 +412,7 @@ impl Replicator {
                 match &event {
                     SnapshotEvent::Taken(Some(meta)) => slot.snapshot_bytes = meta.bytes,
                     SnapshotEvent::Installed(_) => {
+                        slot.samples.on_state_changed();
                         self.repairing.remove(&group);
                     }
                     SnapshotEvent::Chunk { offset, data: Some(data), .. } if is_data_group(group) => {
@@ -620,8 +630,9 @@ impl Replicator {
     /// that end in the past, which every heartbeat causes while no lease is requested.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(ReplicaSlot { replica, lease, is_fenced, .. }) = self.slots.get_mut(&group) else { return };
-        // A fence makes the lease expire. If it ended, its holder would resign to get a new one.
-        let until = replica.lease().map(|until| if *is_fenced { Nanos::ZERO } else { until });
+        // A fence or a divergence makes the lease expire. If it ended, its holder would resign to get a new one.
+        let is_expired = *is_fenced || self.digests.diverged.contains(&group);
+        let until = replica.lease().map(|until| if is_expired { Nanos::ZERO } else { until });
         let has_changed = match (*lease, until) {
             (Some(old), Some(new)) if new < old => true,
             (Some(old), Some(new)) if old <= turn.now => new > turn.now,
@@ -706,6 +717,7 @@ impl Replicator {
         let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
         self.space.report(status);
         status.health = self.health.status(now);
+        status.digests = self.digest_status();
         status.groups = self.slots.len() as u64;
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());

@@ -7,6 +7,7 @@
 //! | stand-ins, blocked groups | `space.rs` |
 //! | spare disk space and memory | the planner |
 //! | clocks | `clock.rs` |
+//! | digests | `digests.rs` |
 //! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
 //!
 //! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability or the blocked
@@ -108,7 +109,8 @@ impl Replicator {
         // If all members shut down together, the handover must still be tried. Its failure is what lets a leader stop
         // without waiting for a successor.
         let is_staying = !availability.is_stopping || self.placement.draining;
-        self.is_connected(member) && has_space && is_staying && !availability.is_repairing
+        let has_state = !availability.is_repairing && !availability.has_diverged;
+        self.is_connected(member) && has_space && is_staying && has_state
     }
 
     /// Whether `member` is this one, or has a link to it.
@@ -127,6 +129,7 @@ impl Replicator {
             memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
             is_stopping: self.placement.draining,
             is_repairing: !self.repairing.is_empty(),
+            has_diverged: !self.digests.diverged.is_empty(),
             ignores_groups: !self.space.ignored_groups.is_empty(),
             priority_penalty: (u8::MAX - self.factory.config.priority).into(),
         }
@@ -153,6 +156,7 @@ impl Replicator {
             self.on_peer_progress(turn.now, from, &replicas);
             turn.output(Output::Replicas { member: from, replicas });
         }
+        self.on_peer_digests(turn, from, &status.digests);
         self.publish_availability(turn);
         self.on_health_report(turn, from, health);
         self.step_clocks(turn, ToClock::Report(from, clocks));
@@ -204,8 +208,10 @@ impl Replicator {
         self.peers.sent_availability = self.availability_of(self.node);
         self.peers.sent_blocked_groups.clone_from(&self.space.blocked_groups);
         let replicas = self.take_due_replicas(turn.now);
+        let mut due_digests = self.take_due_digests(turn.now);
         for peer in self.links.keys() {
-            let status = PeerStatus { replicas: replicas.clone(), ..self.status_for(turn.now, *peer) };
+            let digests = due_digests.remove(peer).unwrap_or_default();
+            let status = PeerStatus { replicas: replicas.clone(), digests, ..self.status_for(turn.now, *peer) };
             turn.send(*peer, FIRST_GROUP, &Forward::Status(status));
         }
         if !replicas.is_empty() {
@@ -218,7 +224,7 @@ impl Replicator {
         turn.send(peer, FIRST_GROUP, &Forward::Status(self.status_for(turn.now, peer)));
     }
 
-    /// This member's status, without its replicas.
+    /// This member's status, without its replicas and their digests.
     fn status_for(&self, now: Nanos, peer: NodeId) -> PeerStatus {
         let clocks = self.clocks.report(now);
         PeerStatus {
@@ -229,6 +235,7 @@ impl Replicator {
             log_ms: clocks.time.map(|time| time.log_ms),
             wall_offset_ms: clocks.time.map_or(0, |time| time.wall_offset_ms),
             replicas: Vec::new(),
+            digests: Vec::new(),
             stand_in_disks: self.peers.stand_ins_for(peer),
             spare_memory_bytes: self.space.spare_memory_bytes(),
             blocked_groups: self.space.blocked_groups.iter().map(|group| group.0).collect(),

@@ -6,11 +6,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use triune_storage::{FileDisk, OrderedStore as _, RedbConfig, RedbStore, StoreBatch, Table};
+
 use super::bit_rot::flip;
 use super::client::{batch, produce};
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
-use crate::harness::{Cluster, Server, output, triune, until};
+use crate::harness::{Cluster, Server, output, total, triune, until};
 use crate::redis::{Redis, leader};
 use crate::{channel, get, put, runtime};
 
@@ -341,6 +343,49 @@ fn the_scrub_repairs_each_state_file_before_the_next_is_corrupt() {
         cluster.await_log(member, "a snapshot has repaired the state");
         expect_cold_value(&mut cluster, member);
     }
+}
+
+/// Restarts a member with a state file that is intact, but has another digest.
+fn restart_diverged(cluster: &mut Cluster, member: usize) {
+    cluster.kill(member);
+    let disk = FileDisk::open(&cluster.data(member)).unwrap();
+    let file = RedbStore::open(&disk, STATE, RedbConfig::default()).unwrap();
+    // The row of the applied state is a protobuf message, in which the last value of a field counts. 9 is its hash chain.
+    let applied = file.get(Table(4), b"mark").unwrap().unwrap();
+    let changed = [&applied[..], &[9 << 3 | 1], b"diverged"].concat();
+    file.commit(StoreBatch { ops: vec![(Table(4), "mark".into(), Some(changed.into()))] }).unwrap();
+    drop(file);
+    drop(disk);
+    cluster.launch(member);
+}
+
+#[test]
+fn a_diverged_member_is_repaired_until_it_has_kept_too_many_old_states() {
+    let mut cluster = start_with_cold_value("--storage-scrub-interval=0");
+    let data = cluster.data(FAULTY);
+    restart_diverged(&mut cluster, FAULTY);
+    cluster.await_log(FAULTY, "differs from that of a majority");
+    cluster.await_log(FAULTY, "a snapshot has repaired the state");
+    expect_cold_value(&mut cluster, FAULTY);
+    assert!(data.join("retired-state-1").join(STATE).exists());
+    assert!(total(&cluster.metrics(INTACT).unwrap(), "triune_digest_mismatches_total") > Some(0));
+
+    for name in ["retired-state-8", "retired-state-9"] {
+        fs::create_dir(data.join(name)).unwrap();
+    }
+    restart_diverged(&mut cluster, FAULTY);
+    cluster.await_log(FAULTY, "earlier repairs have left too many files");
+    let diverged = |cluster: &Cluster| total(&cluster.metrics(FAULTY)?, "triune_groups_diverged");
+    assert_eq!(until("it reports", || diverged(&cluster)), 1);
+    until("the status has the problem", || {
+        let series = "triune_problems{alert=\"TriuneStateDiverged\"}";
+        total(&cluster.metrics(FAULTY)?, series).filter(|problems| *problems == 1)
+    });
+    remove(&data.join("retired-state-8"));
+    until("it has restarted", || diverged(&cluster).filter(|groups| *groups == 0));
+    assert!(data.join("retired-state-10").join(STATE).exists());
+    expect_cold_value(&mut cluster, FAULTY);
+    assert!(!cluster.data(INTACT).join("retired-state-1").exists());
 }
 
 /// Starts a cluster of one member, with records in segment files that its log no longer has.

@@ -89,7 +89,7 @@ impl Simulation {
         }
     }
 
-    fn await_repairs(&mut self) -> Result<(), String> {
+    pub(super) fn await_repairs(&mut self) -> Result<(), String> {
         self.expect("all files are repaired", Nanos::from_secs(60), |w| {
             let is_whole = |node: &Node| node.gone || (!node.is_state_corrupt && node.drawn_as == node.id);
             Ok(w.bit_rot.is_repaired() && w.nodes.iter().all(is_whole))

@@ -218,6 +218,9 @@ impl Simulation {
             }
             Output::Snapshot { group, op } => {
                 self.service_checks.observe_snapshot(n, group, &op);
+                if let Some(divergence) = &mut self.divergence {
+                    divergence.observe_snapshot(n, group, &op);
+                }
                 self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
                 self.plan_job(n);
             }
@@ -269,6 +272,7 @@ impl Simulation {
             Output::Following { group, is_following } => {
                 self.trace.event(self.now, self.nodes[n].id, "following", &(group, is_following));
             }
+            Output::Diverged(group) => self.on_diverged(n, group)?,
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::RemovedPeer { .. } => {}

@@ -1,7 +1,7 @@
 //! Gives a member its inputs, runs its machines in random order, and compares its state with the others' after each turn.
 
 use triune_consensus::{Machine, MachineInput};
-use triune_member::api::Request;
+use triune_member::api::{FIRST_GROUP, Request};
 use triune_member::testing::Part;
 use triune_transport::{Nanos, NodeId};
 
@@ -93,7 +93,8 @@ impl Simulation {
         if self.steps.is_multiple_of(if self.quiet { 64 } else { 16 }) {
             member.check_invariants();
         }
-        for (group, position, digest) in member.groups().filter(|_| !member.is_mid_entry()) {
+        let may_differ = |group| self.divergence.as_ref().is_some_and(|divergence| divergence.affects(n, group));
+        for (group, position, digest) in member.groups().filter(|it| !member.is_mid_entry() && !may_differ(it.0)) {
             if *self.other_digests.entry((group, position)).or_insert(digest) != digest {
                 return Err(format!("{} differs in group {group} at {position:?}", node.name));
             }
@@ -128,6 +129,9 @@ impl Simulation {
             self.counters.hit("learner promoted");
         }
         node.voting_known = member.members().count() > 0;
+        if may_differ(FIRST_GROUP) {
+            return Ok(());
+        }
         let digest = *self.digests.entry(position).or_insert_with(|| member.digest());
         if digest != member.digest() {
             return Err(format!("{} differs at {position:?}", node.name));

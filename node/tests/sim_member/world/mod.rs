@@ -15,6 +15,7 @@
 //! 12. A cluster that starts from a cut or a backup has whole transactions.
 //! 13. A client that may have missed a change is notified.
 //! 14. A corrupt file loses no write that another disk has.
+//! 15. A replica that diverges is found and repaired, and no other is.
 
 mod archive;
 mod backups;
@@ -22,6 +23,7 @@ mod calls;
 mod coordinators;
 mod corruption;
 mod degraded;
+mod divergence;
 mod effects;
 mod false_hints;
 mod faults;
@@ -56,6 +58,8 @@ use self::backups::Backups;
 pub use self::backups::OF_BACKUPS;
 pub use self::corruption::OF_CORRUPTION;
 use self::degraded::ServiceChecks;
+use self::divergence::Divergence;
+pub use self::divergence::OF_DIVERGENCE;
 use self::listeners::Listeners;
 pub use self::listeners::OF_LISTENERS;
 use self::moves::Moves;
@@ -294,6 +298,8 @@ struct Simulation {
     digests: BTreeMap<Position, u64>,
     /// The same for the data groups.
     other_digests: BTreeMap<(GroupId, Position), u64>,
+    /// Set once this seed has planted one.
+    divergence: Option<Divergence>,
     /// Probes in flight, and the groups that responded to one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
     probed: BTreeSet<GroupId>,
@@ -437,6 +443,7 @@ impl Simulation {
             next_request: 0,
             digests: BTreeMap::new(),
             other_digests: BTreeMap::new(),
+            divergence: None,
             probes: BTreeMap::new(),
             probed: BTreeSet::new(),
             service_checks: ServiceChecks::default(),
@@ -609,6 +616,8 @@ impl Simulation {
             }
             Ev::Wall => {
                 self.review_state_files();
+                self.check_digest_status()?;
+                self.repair_divergence()?;
                 for n in 0..self.nodes.len() {
                     let ms = u64::try_from(self.nodes[n].clock.wall_ms_at(self.now)).unwrap_or(0);
                     let at = self.nodes[n].local(self.now);

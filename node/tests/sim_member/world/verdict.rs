@@ -79,6 +79,9 @@ impl Simulation {
         if self.rng.coin() {
             self.corrupt_one_file(&all)?;
         }
+        if self.rng.below(4) > 0 {
+            self.diverge_one_replica(&all)?;
+        }
         self.expect("all follow the majority's wall-clock time", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
@@ -138,7 +141,7 @@ impl Simulation {
 
     /// Whether the members `all` have applied the same entries in each group, and their watches have reported them.
     fn have_one_state(&self, all: &[usize]) -> bool {
-        let at = |n: usize| self.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
+        let at = |n: usize| self.nodes[n].member.as_ref().map(|m| (m.position(), m.digest(), m.kv().leases().len()));
         let reported = |n: usize| self.orders[n].last().map_or(1, |r| r.revision);
         let first = all[0];
         let Some(revision) = self.nodes[first].member.as_ref().map(|m| m.kv().revision()) else { return false };

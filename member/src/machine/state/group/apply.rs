@@ -104,6 +104,12 @@ impl Group {
         self.flush.request(if is_deferred { Urgency::Deferred } else { Urgency::Idle });
         self.try_establish();
         self.report_state_if_at_cut(turn);
+        // Log time is replicated, so all members find a new second at the same entry.
+        let second = self.applied.stamp_ms / 1_000;
+        if second != self.sampled_second {
+            self.sampled_second = second;
+            self.sample_digest(turn);
+        }
     }
 
     fn apply(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {

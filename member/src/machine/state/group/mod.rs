@@ -34,7 +34,7 @@ use crate::api::{Fatal, Header, Output, RequestError, Timeline};
 use crate::format::applied_state::AppliedState;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
-use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToPipeline, Turn};
+use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToPipeline, ToReplica, Turn};
 use crate::random::mix;
 use crate::store::list::{Outbox, StoreList, StoredState, Stores};
 use crate::store::{Effect, FlushPriority, Notice, Setup};
@@ -108,6 +108,8 @@ pub(crate) struct Group {
     preparations: BTreeMap<CommandId, Preparation>,
     /// The index at which a cut wants to know the state.
     cut_at: Option<Index>,
+    /// The second of log time in which the digest was last sampled.
+    sampled_second: u64,
     pub(super) flush: FlushState,
     /// Set while the stores have freed their state, and wait for that of a snapshot.
     unloaded: Option<Unloaded>,
@@ -141,6 +143,7 @@ impl Group {
             limits_at: None,
             preparations: BTreeMap::new(),
             cut_at: None,
+            sampled_second: 0,
             unloaded: None,
             hold: Hold::default(),
             moving: Moving::default(),
@@ -175,6 +178,7 @@ impl Group {
                 self.cut_at = Some(index);
                 self.report_state_if_at_cut(turn);
             }
+            ToGroup::SampleDigest => self.sample_digest(turn),
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Following(is_following) => self.notice(Notice::Following(is_following)),
@@ -264,6 +268,11 @@ impl Group {
     pub(crate) fn digest(&self) -> u64 {
         let of_stores = self.unloaded.as_ref().map_or_else(|| self.stores.digest(), |unloaded| unloaded.digest);
         mix(of_stores ^ mix(self.applied.chain))
+    }
+
+    /// Passes the digest to the replicator, which compares it with those of the other replicas.
+    fn sample_digest(&self, turn: &mut Turn<'_>) {
+        turn.push_replica(self.id, ToReplica::Digest { position: self.applied.position, digest: self.digest() });
     }
 
     pub(crate) fn header(&self) -> Header {

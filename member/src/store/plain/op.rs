@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use prost::Message;
 
-use super::rows::ROW;
 use crate::format::command::{Body, CommandError, Payload};
 use crate::store::engine::{Operation, Weight};
 
@@ -113,4 +112,6 @@ fn covers(guards: &[Guard], key: &Bytes) -> bool {
     guards.get(first).is_some_and(|guard| guard.start <= *key)
 }
 
+/// The first byte of each row's key.
+pub(super) const ROW: u8 = b'r';
 const NUMBER: u32 = 146;

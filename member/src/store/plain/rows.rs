@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::op::{Guard, Write};
+use super::op::{Guard, ROW, Write};
 use crate::format::snapshot::ROW_BYTES_MAX;
 
 /// The state of a [`PlainStore`](super::PlainStore): a map from bytes to bytes, sorted by key. The methods that end in
@@ -235,8 +235,6 @@ fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, RowError> 
     serde_json::from_slice(value).map_err(|error| RowError::Decode { key: key.to_vec(), reason: error.to_string() })
 }
 
-/// The first byte of each row's key.
-pub(super) const ROW: u8 = b'r';
 const PREFIX_BYTES: usize = 2;
 /// On disk, a key also has its prefix, and a value its revision.
 const BYTES_MAX: usize = ROW_BYTES_MAX - size_of::<u64>();

@@ -78,7 +78,8 @@ class Database(Postgres):
         return self.value(f"SELECT sum(pg_total_relation_size(oid))::int8 FROM {tables}")
 
     def copy_schema(self, other):
-        self.sql(self.run("pg_dump", "--schema-only", other.url))
+        # Not with the newer pg_dump, as findings/postgres-newer-pg-dump-copies-attver.sh explains.
+        self.sql(other.run("pg_dump", "--schema-only", other.url))
 
 
 class Member(Cluster):

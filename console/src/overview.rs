@@ -24,7 +24,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
         (members(&cluster.members))
 
         h2 { "Cross-store transactions" }
-        p.dim { "Transactions that change several stores atomically, since each member started. Here, a batch of SQL transactions counts as one." }
+        p.dim { "Transactions that change several stores atomically, since each member started. The page " a href="sources" { "Sources" } " counts those of SQL databases. In the charts, a batch of them counts as one." }
         (plotter.legend())
         div.commits {
             (commits(&cluster.commits))
@@ -66,7 +66,6 @@ fn commits(commits: &[CommitCounts]) -> Markup {
         let origin = match origin.as_str() {
             "etcd" => "etcd clients",
             "redis" => "Redis clients",
-            "source" => "SQL source batches",
             "embedded" => "Embedded clients",
             other => other,
         };
@@ -74,7 +73,8 @@ fn commits(commits: &[CommitCounts]) -> Markup {
             .map(|it| it.render())
     };
     let columns = [Name("Origin"), Number("Committed"), Number("Guard failed"), Number("Rejected"), Number("Unknown")];
-    table("commits", columns, commits.iter().map(row))
+    // A batch commits even if transactions in it are rejected, so its counts would contradict those of the source.
+    table("commits", columns, commits.iter().filter(|counts| counts.origin != "source").map(row))
 }
 
 fn events(events: &[Event]) -> Markup {

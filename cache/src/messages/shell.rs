@@ -123,7 +123,7 @@ pub enum ClientKind {
     /// Another process, through a socket.
     #[default]
     Port,
-    /// The console. Its connections begin with `CLIENT NO-TOUCH` on.
+    /// The console. Its connections begin with `CLIENT NO-TOUCH` on, and do not count as load.
     Console,
     /// The program that embeds the member, with a Redis library of its choice.
     Embedded,

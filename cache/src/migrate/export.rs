@@ -29,6 +29,7 @@ pub fn export(
     let mut keys = 0;
     let mut bytes = 0;
     let mut reported = Instant::now();
+    // This also puts the export into the audit log.
     let functions = triune.call(&[b"FUNCTION", b"DUMP"])?.into_text().and_then(|dump| writer.functions(&dump));
     let functions = functions.ok_or_else(|| triune.unexpected())?;
     file.write_all(&[FileWriter::HEADER, &*functions].concat()).map_err(Error::Write)?;

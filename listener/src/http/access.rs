@@ -16,7 +16,7 @@ use base64::prelude::BASE64_STANDARD;
 use triune_member::api::{AuthError, TokenError};
 use triune_member::users::{Account, Principal};
 
-use super::audience::{Audience, client, remote_ip};
+use super::audience::{Audience, client, remote_ip, strip_scheme};
 use crate::client::User;
 use crate::login::Logins;
 
@@ -132,7 +132,7 @@ fn reject(error: AuthError, advice: &'static str) -> Response {
 
 /// Returns `name:password` from the header of HTTP basic authentication.
 fn basic_credentials(request: &Parts) -> Option<String> {
-    let encoded = request.headers.get(header::AUTHORIZATION)?.as_bytes().strip_prefix(b"Basic ")?;
+    let encoded = strip_scheme(request.headers.get(header::AUTHORIZATION)?.as_bytes(), "Basic")?;
     String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
 }
 

@@ -110,5 +110,12 @@ pub fn client(extensions: &Extensions) -> Option<&Arc<Client>> {
 fn token(headers: &HeaderMap) -> Option<&[u8]> {
     static TOKEN: HeaderName = HeaderName::from_static("token");
     let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?.as_bytes();
-    Some(value.strip_prefix(b"Bearer ").unwrap_or(value)).filter(|token| !token.is_empty())
+    Some(strip_scheme(value, "Bearer").unwrap_or(value)).filter(|token| !token.is_empty())
+}
+
+/// Returns the credentials of an `Authorization` header with this scheme, whose case does not matter (RFC 9110, 11.1).
+pub(super) fn strip_scheme<'a>(value: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+    let (name, rest) = value.split_at_checked(scheme.len())?;
+    let credentials = rest.strip_prefix(b" ")?.trim_ascii_start();
+    name.eq_ignore_ascii_case(scheme.as_bytes()).then_some(credentials)
 }

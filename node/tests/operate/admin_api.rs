@@ -116,6 +116,9 @@ fn every_request_needs_its_role() {
         assert_eq!(request(admin, line, &token, "").0, 200, "{line}");
     }
     assert_eq!(request(admin, "GET /api/status", &basic("root:wrong"), "").0, 401);
+    for headers in [token.replace(": ", ": bearer "), basic("root:secret").replace("Basic", "BASIC")] {
+        assert_eq!(request(admin, "GET /api/status", &headers, "").0, 200, "{headers}");
+    }
 
     let status = |user: &str| triune(&[&"status", &"--endpoints", etcd, &"--user", &user]);
     assert!(status("nobody:eyes").unwrap_err().contains("requires the role monitor or root"));

@@ -33,6 +33,7 @@ fn changes_on_each_port_survive_the_member_that_served_them() {
     command(&cluster, 0, &format!("topic create orders {brokers}")).unwrap();
     command(&cluster, 0, &format!("topic delete orders {brokers}")).unwrap();
     command(&cluster, 0, "cluster-name shop").unwrap();
+    command(&cluster, 0, &format!("export redis {}", cluster.dir().join("all.rdb").display())).unwrap();
     redis.call(r#"CLIENT SETNAME cleaner;SELECT 3;FLUSHDB;EVAL "return redis.call('flushall')" 0"#);
     runtime().block_on(async {
         let channel = channel(&cluster.endpoints()[0]);
@@ -49,6 +50,7 @@ fn changes_on_each_port_survive_the_member_that_served_them() {
         ["kafka", "CreateTopics", "orders"],
         ["kafka", "DeleteTopics", "orders"],
         ["admin", "POST", r#"/api/cluster-name {"name":"shop"}"#],
+        ["redis", "function|dump", "export"],
         ["redis", "flushdb", "database 3"],
         ["redis", "flushall", "in a script"],
         ["etcd", "DeleteRange", "many/"],
@@ -60,6 +62,9 @@ fn changes_on_each_port_survive_the_member_that_served_them() {
         }
     };
     await_all(&cluster, 0);
+    for [_, operation, _] in expected {
+        cluster.await_log(0, &format!(r#""operation":"{operation}""#));
+    }
     cluster.kill(0);
     await_all(&cluster, 1);
     assert_eq!(json(&cluster, 1, "audit")["entries"].as_array().unwrap().len(), expected.len());

@@ -368,16 +368,26 @@ async fn report(name: String, database: Arc<Database>, wants_details: bool) -> R
     let failure = database.signals.progress.borrow().failure.clone();
     let failure = failure.or_else(|| backlog.as_ref().err().map(ToString::to_string));
     let backlog = backlog.unwrap_or_default();
-    let details = if wants_details { details(database, deadline).await } else { None };
+    let details = if wants_details { details(database, backlog.as_ref(), deadline).await } else { None };
     Report { name, is_configured: true, cursor: None, backlog, failure, details }
 }
 
 /// Starts a query if one is due, and waits for it until `deadline`. Returns the latest result.
 ///
 /// After a mass rejection, the query can take many seconds. So it has a connection of its own, which delays no report.
-async fn details(database: Arc<Database>, deadline: Instant) -> Option<Result<Details, String>> {
-    if let Ok(mut due) = Arc::clone(&database.details_due).try_lock_owned()
-        && *due <= Instant::now()
+async fn details(
+    database: Arc<Database>,
+    backlog: Option<&Backlog>,
+    deadline: Instant,
+) -> Option<Result<Details, String>> {
+    // The first rejection must not appear without its reason.
+    let lacks_reasons = || {
+        let has_none = matches!(&*database.details.borrow(), Some(Ok(details)) if details.rejections.is_empty());
+        has_none && backlog.is_some_and(|backlog| backlog.rejected > 0)
+    };
+    // If another request has started the query, this waits for it too.
+    if let Ok(mut due) = timeout_at(deadline, Arc::clone(&database.details_due).lock_owned()).await
+        && (*due <= Instant::now() || lacks_reasons())
     {
         let database = Arc::clone(&database);
         let query = tokio::spawn(async move {

@@ -22,7 +22,7 @@ impl Connection {
         let mut connection = Self(request.site.cache.inspect(client));
         connection.0.limit_replies(REPLY_BYTES_MAX);
 
-        // The name distinguishes the console's load from that of real clients. Another user may lack permission to set
+        // The name identifies the console in `CLIENT LIST` and `MONITOR`. Another user may lack permission to set
         // it.
         if request.is_root() {
             connection.call(&[b"CLIENT", b"SETNAME", b"triune-console"]).await?;

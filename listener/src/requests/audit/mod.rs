@@ -12,6 +12,7 @@
 //! 3. An entry that does not fit into the backlog is counted, and that count becomes an entry.
 //! 4. An entry is stored once, however often its batch is sent.
 //! 5. Without an entry, the writer sleeps.
+//! 6. Each change and deletion also goes to the member's own log, from which no user can displace it.
 
 mod backlog;
 mod store;
@@ -149,6 +150,11 @@ impl Writer {
                 self.set_writing(false);
                 self.log.queue(self.kind).has_events.notified().await;
                 continue;
+            }
+            if self.kind != AuditKind::Denial {
+                for entry in &self.unconfirmed {
+                    tracing::info!(entry = %String::from_utf8_lossy(&entry.json), "audit");
+                }
             }
             id += 1;
             let batch =

@@ -20,9 +20,11 @@ impl Collector for ProblemMetrics {
         page.family("triune_problems", "Problems that this member reports, by their alert", counts);
 
         let settings = self.settings.iter().map(|(flag, setting)| {
-            // The encoder does not escape the values of labels.
-            let value = setting.value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-            let labels = [("setting", flag.clone()), ("value", value), ("derived", setting.is_derived.to_string())];
+            let labels = [
+                ("setting", flag.clone()),
+                ("value", setting.value.clone()),
+                ("derived", setting.is_derived.to_string()),
+            ];
             (labels, ConstGauge::new(1_i64))
         });
         page.family("triune_setting_info", "The settings that all members should share", settings);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{ESCAPED, add_user, column, link, page, page_of, stat, status};
 use crate::harness::{Cluster, Server, until};
-use crate::records::secured_member;
+use crate::records::{command, secured_member};
 use crate::redis::{Redis, one_member};
 
 #[test]
@@ -47,6 +47,21 @@ fn each_type_shows_its_value_and_the_list_has_every_key() {
     redis.call(&format!("SELECT 8;MSET other 1 <b>{} 1", numbers.join(" 1 <b>")));
     let keys = BTreeSet::from_iter(all_pages("?database=8&pattern=%3C*", "Key"));
     assert_eq!(keys, numbers.iter().map(|number| format!("{ESCAPED}{number}")).collect());
+}
+
+#[test]
+fn the_console_does_not_show_its_own_reads_as_load() {
+    let (cluster, addr) = one_member(&[]);
+    let mut redis = Redis::connect(&addr);
+    let unread = Vec::from_iter((0..100).map(|number| format!("unread{number} 1"))).join(" ");
+    // Only the first key of a command counts.
+    redis.call(&format!("MSET hot 1 {unread}"));
+    for _ in 0..5 {
+        assert!(page(&cluster, "/cache").contains("unread"));
+    }
+    redis.call(&["GET hot"; 500].join(";"));
+    let top = command(&cluster, 0, "top").unwrap();
+    assert!(top.contains("hot") && !top.contains("unread") && !top.contains("triune-console"), "{top}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::{ESCAPED, add_user, column, page, page_at, page_of, stat};
 use crate::harness::{Cluster, Server, until};
 use crate::records::{command, secured_member};
-use crate::redis::Redis;
+use crate::redis::{Redis, one_member};
 use crate::sources::database;
 
 const SERVER: Server = Server::Triune { disk: "real" };
@@ -53,6 +53,35 @@ fn health_and_fault_tolerance_follow_the_failures() {
     cluster.kill(1);
     await_figure(&cluster, "Fault tolerance", |it| it == "No quorum");
     await_figure(&cluster, "Health", |it| it == "No leader");
+}
+
+#[test]
+fn the_counts_of_keys_and_offsets_are_those_of_a_known_load() {
+    let (cluster, addr) = one_member(&[]);
+    command(&cluster, 0, "topic create t --partitions 2").unwrap();
+    let mut redis = Redis::connect(&addr);
+    redis.call(&["MQ.PRODUCE t k v PARTITION 0"; 3].join(";"));
+    command(&cluster, 0, "consumer-group reset g t --to latest").unwrap();
+    redis.call("MQ.PRODUCE t k v PARTITION 1;KV.PUT k 1;SET brief 1 PX 1;SET lasting 1");
+    let revision = redis.call("KV.PUT k 2");
+
+    for (path, heading, expected) in [
+        ("/topics", "Partitions", &["2"][..]),
+        ("/topic?name=t", "First offset", &["0", "0"]),
+        ("/topic?name=t", "Next offset", &["3", "1"]),
+        ("/consumer-groups", "Lag", &["1"]),
+        ("/consumer-groups", "Topics", &["1"]),
+        ("/consumer-group?name=g", "Committed offset", &["3", "0"]),
+        ("/keys", "Version", &["2"]),
+        ("/keys", "Mod revision", &[revision.trim_start_matches(':')]),
+    ] {
+        until(&format!("{heading} is {expected:?}"), || {
+            (column(&page(&cluster, path), heading) == expected).then_some(())
+        });
+    }
+    until("the key has expired", || (stat(&page(&cluster, "/cache"), "Expired") == "1").then_some(()));
+    let cache = page(&cluster, "/cache");
+    assert_eq!([stat(&cache, "Keys"), stat(&cache, "Evicted")], ["1", "0"]);
 }
 
 #[test]
@@ -143,13 +172,16 @@ fn only_root_sees_the_tracked_tables_and_the_reasons_for_rejections() {
     add_user(&cluster, "monitor", &[]);
     // The source's user may not write anything.
     add_user(&cluster, "shop", &[]);
+    until("the details are listed", || page_of(&cluster, "root", "/sources").find("No table is tracked"));
     postgres.sql(
         r#"CREATE TABLE "<b>" (id int PRIMARY KEY); SELECT triune.track('"<b>"', '<b>{id}', 0);
         CREATE TABLE later (id int PRIMARY KEY, gone int); SELECT triune.track('later', invalidate => '{gone}', database => 0);
         ALTER TABLE later DROP gone;
         SELECT triune.publish('secret', 'key', 'one'); SELECT triune.publish('secret', 'key', 'two')"#,
     );
-    until("both are rejected", || (stat(&page_of(&cluster, "root", "/sources"), "Rejected") == "2").then_some(()));
+    let sources = || page_of(&cluster, "root", "/sources");
+    let first = until("both are rejected", || Some(sources()).filter(|page| stat(page, "Rejected") == "2"));
+    assert!(first.contains("Reasons for rejections"), "{first}");
     postgres.sql(r"INSERT INTO triune.rejected (txn, n, reason, committed_at) VALUES (1, 1, E'<b>\u202e', now())");
 
     let sources = until("the details arrive", || {

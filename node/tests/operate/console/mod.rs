@@ -89,8 +89,8 @@ fn the_first_page_counts_and_plots_one_commit() {
         let (plots, _) = plots.split_once("<h2>").unwrap();
         plots.contains("m0  p99 ").then(|| page.clone())
     });
-    assert_eq!(column(&first_page, "Committed"), ["0", "2", "0", "0"]);
-    assert_eq!(column(&first_page, "Guard failed"), ["0", "1", "0", "0"]);
+    assert_eq!(column(&first_page, "Committed"), ["0", "2", "0"]);
+    assert_eq!(column(&first_page, "Guard failed"), ["0", "1", "0"]);
 }
 
 #[test]

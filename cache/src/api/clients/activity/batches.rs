@@ -11,6 +11,7 @@ use triune_transport::Nanos;
 use crate::Command;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::AccessDenied;
+use crate::messages::ClientKind;
 
 /// Receives a server's command reports. It runs between commands, so it must be fast.
 pub trait CommandSink: fmt::Debug + Send {
@@ -120,9 +121,10 @@ impl Batches {
         self.key.reserve(KEY_BYTES_MAX);
     }
 
-    /// Adds a command that has run or failed in the database `db`. [`Self::end`] must follow.
+    /// Adds a command that has run or failed. [`Self::end`] must follow.
     #[inline]
-    pub(crate) fn add(&mut self, db: u8, command: &'static Command, args: &[&[u8]], duration: Nanos) {
+    pub(crate) fn add(&mut self, conn: &Connection, command: &'static Command, args: &[&[u8]], duration: Nanos) {
+        let db = conn.db;
         self.count += 1;
         let is_slowest = self.count == 1 || duration > self.slowest.1;
         if is_slowest {
@@ -133,7 +135,8 @@ impl Batches {
         }
         match self.skip.checked_sub(1) {
             Some(skip) => self.skip = skip,
-            None => self.sample(db, command, args),
+            None if is_load(conn) => self.sample(db, command, args),
+            None => {}
         }
     }
 
@@ -160,13 +163,17 @@ impl Batches {
         if self.count == 0 {
             return;
         }
-        if let Some(sink) = &mut self.sink {
+        let is_denied = self.errors > 0 && conn.pending.denied.is_some();
+        // A denial belongs in the audit log, whoever caused it.
+        if let Some(sink) = &mut self.sink
+            && (is_load(conn) || is_denied)
+        {
             sink.served(&ServedBatch {
                 command: self.slowest.0,
                 key: self.key_kind.map(|kind| (kind, self.key.as_slice())),
                 count: self.count,
                 errors: self.errors,
-                is_denied: self.errors > 0 && conn.pending.denied.is_some(),
+                is_denied,
                 bytes: bytes as u64,
                 ..ServedBatch::of(conn, began_at, now)
             });
@@ -180,6 +187,7 @@ impl Batches {
     pub(crate) fn abandon(&mut self, conn: &Connection, now: Nanos) {
         if let Some(sink) = &mut self.sink
             && conn.pending.started_at.is_some()
+            && is_load(conn)
         {
             let count = conn.pending.pipeline_len().max(1) as u64;
             sink.served(&ServedBatch { count, is_answered: false, ..ServedBatch::of(conn, now, now) });
@@ -220,6 +228,11 @@ impl Batches {
             sink.sampled(db, key, SAMPLE_EVERY);
         }
     }
+}
+
+/// Whether the connection belongs to an application. The console must not show its own reads as load.
+fn is_load(conn: &Connection) -> bool {
+    conn.client.kind != ClientKind::Console
 }
 
 impl<'a> ServedBatch<'a> {

@@ -105,6 +105,8 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
         | "client|unblock"
         | "client|no-work-limit"
         | "function|delete" => (ChangeKind::Administration, join(operands)),
+        // An export of the cache reads ordinary keys, and only this first command distinguishes it.
+        "function|dump" => (ChangeKind::Administration, "export".into()),
         "function|load" | "function|restore" | "function|flush" | "function|kill" | "script|flush" | "script|kill"
         | "client|unpause" | "config|resetstat" | "latency|reset" | "slowlog|reset" | "monitor" => {
             (ChangeKind::Administration, String::new())

@@ -76,7 +76,7 @@ impl Clients {
     pub(crate) fn record(&mut self, conn: &Connection, completed: CompletedCommand<'_>) {
         let CompletedCommand { command, args, error, duration, in_multi } = completed;
         self.count_if_cross_slot(conn, command, args, in_multi);
-        self.activity.batches.add(conn.db, command, args, duration);
+        self.activity.batches.add(conn, command, args, duration);
         if error.is_some() {
             self.activity.batches.add_error();
             self.activity.rejections.record(self.router.time.now, conn, completed);

@@ -90,7 +90,7 @@ def sessions():
         "readme": (PYTEST + page("README.md"), r"order/42\npaid\npaid\npaid\n0\n$"),
         "order": (page("examples/order/README.md", end="## On etcd"), r"the three stores agree\n"),
         "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
-        "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
+        "local": (page("docs/using/local-cluster.md"), r"leader.*--name m4 --join 127"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
         "restore": (

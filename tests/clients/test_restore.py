@@ -28,7 +28,7 @@ from clients.kafka.programs import client_program
 from support.cluster import TIMEOUT_SECONDS
 from support.kube_apiserver import ApiServer
 
-FLAGS = ["--listeners=etcd,kafka,admin", "--archive-allow-standby"]
+FLAGS = ["--listeners=etcd,kafka,admin"]
 LOST, NEW = 20, 30
 
 
@@ -213,7 +213,7 @@ def take_client_ports(standby, primary):
 
 
 def start_standby(standby, url):
-    standby.flags += [f"--standby={url}", f"--archive={url}"]
+    standby.flags += [f"--standby={url}", f"--archive={url}", "--archive-allow-standby"]
     for member in standby.initial_members:
         standby.start(member)
     standby.until(
@@ -263,7 +263,7 @@ def test_clients_survive_recovery(new_cluster):
     host = new_cluster(size=0)
     first, second, third = (new_cluster(FLAGS, proxied=False) for _ in range(3))
     (url := host.directory / "archive").mkdir()
-    first.flags.append(f"--archive={url}")
+    first.flags += [f"--archive={url}", "--archive-allow-standby"]
     first.start_all(data_groups=2)
     clients = Clients(host, first)
     try:

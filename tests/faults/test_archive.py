@@ -35,7 +35,7 @@ from support.buckets import BUCKET, KEY, REGION, SECRET
 from support.cluster import TIMEOUT_SECONDS, Cluster
 from support.processes import output
 
-FLAGS = ["--listeners=etcd,redis,kafka,admin", "--archive-allow-standby"]
+FLAGS = ["--listeners=etcd,redis,kafka,admin"]
 RESTORES = 4
 
 
@@ -184,7 +184,7 @@ def url(request, primary, server):
     else:
         url = request.getfixturevalue("small_disk") / "archive"
         url.mkdir()
-    primary.flags.append(f"--archive={url}")
+    primary.flags += [f"--archive={url}", "--archive-allow-standby"]
     return url
 
 
@@ -208,7 +208,7 @@ def test_disaster_recovery(new_cluster, primary, server, url, store, faults, out
     triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
     standby.env = primary.env
     for member in standby.initial_members:
-        standby.start(member, f"--standby={url}", f"--archive={url}")
+        standby.start(member, f"--standby={url}", f"--archive={url}", "--archive-allow-standby")
 
     writer = Writer(primary)
     writer.await_progress(primary)

@@ -8,7 +8,7 @@ use triune_member::calls::{self, TypedCall};
 use triune_member::system::MemberRecord;
 
 use super::errors::status_of;
-use super::{CallOptions, EtcdApi, NAME_HEADER, PORT_HEADER, SETTING_HEADER, header};
+use super::{CallOptions, EtcdApi, NAME_HEADER, PORT_HEADER, header};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -24,15 +24,11 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = calls::add_member(calls::NewMember { peer_addr, name, learner: is_learner });
         let (h, (added, members)) = self.call_typed(&options, call).await?;
-        let mut response = Response::new(pb::MemberAddResponse {
+        Ok(Response::new(pb::MemberAddResponse {
             header: header_without_revision(h),
             member: Some(member(added, self.config.peer_scheme)),
             members: list(members, self.config.peer_scheme),
-        });
-        for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
-            response.metadata_mut().append(SETTING_HEADER, setting);
-        }
-        Ok(response)
+        }))
     }
 
     async fn member_remove(

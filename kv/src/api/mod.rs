@@ -68,9 +68,6 @@ pub use streams::{Responder, Responses, spawn as spawn_stream};
 /// The version reported in `Status`: the release that the tests compare with. Clients enable features according to it.
 const ETCD_VERSION: &str = "3.7.4";
 
-/// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
-pub const SETTING_HEADER: &str = "triune-setting";
-
 /// Metadata of a `MemberList` response, one entry for each port of the responding member.
 pub const PORT_HEADER: &str = "triune-port";
 
@@ -122,8 +119,6 @@ pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Setti
 pub struct EtcdConfig {
     /// The maximum encoded size of a request. Slightly larger ones are still read, to return etcd's error for them.
     pub request_bytes_max: usize,
-    /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
-    pub shared_settings: Arc<[String]>,
     /// The addresses that this member advertises, each as `protocol=host:port`. Sent in [`PORT_HEADER`].
     pub ports: Arc<[String]>,
     /// `https` if the members use TLS with each other, else `http`.
@@ -132,12 +127,7 @@ pub struct EtcdConfig {
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self {
-            request_bytes_max: Settings::default().request_bytes_max,
-            shared_settings: Arc::default(),
-            ports: Arc::default(),
-            peer_scheme: "http",
-        }
+        Self { request_bytes_max: Settings::default().request_bytes_max, ports: Arc::default(), peer_scheme: "http" }
     }
 }
 

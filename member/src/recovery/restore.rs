@@ -240,6 +240,15 @@ pub(super) fn begin(disk: &dyn Disk) -> Result<(), DiskError> {
     disk.sync_dir("")
 }
 
+/// Undoes [`begin`], and removes the identity. The marker goes last, so that a crash leaves nothing that could start.
+pub(super) fn cancel(disk: &dyn Disk) -> Result<(), DiskError> {
+    remove_rows(disk)?;
+    remove_if_present(disk, layout::IDENTITY)?;
+    disk.sync_dir("")?;
+    remove_if_present(disk, MARKER)?;
+    disk.sync_dir("")
+}
+
 /// Makes the detached rows durable, and lets the directory form a cluster with those that have the same `text`.
 pub(super) fn complete(disk: &dyn Disk, text: &str, scope: RestoreScope) -> Result<(), DiskError> {
     disk.sync_dir(layout::GROUPS)?;

@@ -46,7 +46,8 @@ impl Credentials {
         let Some(user) = self.user.as_deref() else { return Ok(None) };
         let login = self.password.as_deref().map(|password| (user, password)).or_else(|| user.split_once(':'));
         let (user, password) = login.context("--user needs a password; set TRIUNE_PASSWORD or pass --password")?;
-        Ok(Some((user.into(), password.into())))
+        // A variable may hold the exact bytes of a password file, whose final newline a member leaves out too.
+        Ok(Some((user.into(), password.trim_end_matches(['\r', '\n']).into())))
     }
 
     /// Reads the certificate files. Returns `None` for plaintext connections.

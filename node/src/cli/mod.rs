@@ -13,6 +13,7 @@
 //!
 //! The doc comments of the options and of their fields are the texts of `--help`.
 
+mod addresses;
 mod admin;
 mod archive;
 mod audit;
@@ -38,7 +39,6 @@ mod settings;
 mod sim;
 mod slots;
 mod source;
-mod start_command;
 mod status;
 mod table;
 mod upgrade;
@@ -61,7 +61,9 @@ pub fn main() -> ExitCode {
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
     let action = cli.unwrap_or_else(|error| without_url(error).exit()).command;
     if !matches!(action, Action::Dev(_) | Action::Start(_)) {
-        warn(&variables::misspelt_options());
+        for warning in variables::misspelt_options() {
+            eprintln!("warning: {warning}");
+        }
     }
     match action {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
@@ -118,16 +120,8 @@ fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
 }
 
 fn usage_error(error: ConfigError) -> ExitCode {
-    // The log has not started, and a misspelt variable may be the cause.
-    warn(&variables::misspelt_settings());
     eprintln!("triune: {:#}", anyhow::Error::new(error));
     ExitCode::from(EXIT_USAGE)
-}
-
-fn warn(warnings: &[String]) {
-    for warning in warnings {
-        eprintln!("warning: {warning}");
-    }
 }
 
 /// A key-value store (etcd), a cache (Redis) and a queue (Kafka), with one transaction across them

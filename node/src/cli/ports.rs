@@ -9,9 +9,9 @@ use triune_kv::pb::etcdserverpb::MemberListRequest;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_listener::HostPort;
 
+use super::addresses::host_port;
 use super::client::{Target, rejected};
 use super::credentials::Credentials;
-use super::start_command::host_port;
 use crate::config::Listener;
 
 // Unlike in `Target`, there is no default: a member on this machine need not have an etcd port.

@@ -28,7 +28,7 @@ use super::sections::parse_members;
 ///
 /// - A client port is opened only if its address is set. If `node.listeners` is set, that selects the ports instead.
 /// - The `TRIUNE_*` variables are not read.
-/// - The log goes to the application's `tracing` subscriber, so `node.log_level` and `node.log_format` do not apply.
+/// - The log goes to the application's `tracing` subscriber, so `node.log_level` and `node.log_format` are errors.
 /// - `node.memory_budget` counts the whole process, including the application's own memory. See
 ///   [`CountingAllocator`](crate::CountingAllocator).
 #[derive(Clone)]
@@ -200,6 +200,18 @@ mod tests {
         let resolved = config.resolve().unwrap();
         Vec::from_iter(resolved.listeners().map(|(listener, addr)| format!("{}={}", listener.name(), addr.port())))
             .join(" ")
+    }
+
+    #[test]
+    fn a_setting_without_effect_is_an_error() {
+        for (key, value, advice) in [
+            ("node.log_level", "debug", "subscriber"),
+            ("kafka.advertise", "proxy:9092", "without kafka.addr"),
+            ("archive.retention", "30d", "without archive.url"),
+        ] {
+            let error = Config::new("a", "data").set(key, value).resolve().unwrap_err();
+            assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(advice), "{error}");
+        }
     }
 
     #[test]

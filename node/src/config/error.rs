@@ -19,6 +19,16 @@ pub(crate) enum ConfigError {
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },
+    /// Fix the spelling. The value is not shown, because it may be a password.
+    #[error("unknown variable {name}; did you mean {nearest}? Otherwise unset it")]
+    #[cfg(feature = "cli")]
+    UnknownVariable { name: String, nearest: String },
+    /// Add the second setting, or remove the first.
+    #[error("{key} ({origin}) has no effect without {required}; set that too, or remove it")]
+    NoEffect { key: &'static str, origin: Origin, required: &'static str },
+    /// Leave it out.
+    #[error("{key} ({origin}) has no effect on an embedded member; configure the application's `tracing` subscriber")]
+    NotEmbedded { key: &'static str, origin: Origin },
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },

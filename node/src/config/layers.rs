@@ -27,7 +27,7 @@ pub(crate) struct Layers {
 impl Layers {
     /// Merges the layers: flags override `TRIUNE_*` variables, which override the file.
     ///
-    /// Unknown `TRIUNE_*` variables are not an error, because Kubernetes defines such names for every service.
+    /// An unknown `TRIUNE_*` variable is an error only if it resembles a setting, because other programs use the prefix.
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.
@@ -43,6 +43,11 @@ impl Layers {
         }
         let environment: BTreeMap<String, String> =
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
+        for name in environment.keys() {
+            if let Some(nearest) = super::variables::meant_setting(name) {
+                return Err(ConfigError::UnknownVariable { name: name.clone(), nearest });
+            }
+        }
         for key in keys::KEYS.iter() {
             if let Some(text) = environment.get(&keys::variable(key)) {
                 layers.insert(key, text.clone(), Origin::Environment);
@@ -60,7 +65,6 @@ impl Layers {
     }
 
     /// Returns the first of these keys that was written, and where.
-    #[cfg(feature = "cli")]
     pub(crate) fn first_of(&self, paths: impl IntoIterator<Item = &'static str>) -> Option<(&'static str, Origin)> {
         paths.into_iter().find_map(|path| Some((path, self.find(path)?.origin.clone())))
     }

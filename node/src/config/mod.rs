@@ -40,7 +40,6 @@ pub(crate) use self::{
     dev_certificates::DevCertificates,
     error::ConfigError,
     layers::Layers,
-    listener::parse_bind,
     origin::Origin,
     resolve::{Dev, Setting, check_distinct},
     sections::{InitialMember, LogFormat, log_level as parse_log_level, parse_members},

@@ -95,6 +95,14 @@ impl Resolved {
         if layers.find("node.listeners").is_none() {
             listeners.retain(|it| *it == Listener::Peer || layers.find(it.addr_key().path).is_some());
         }
+        if let Some((key, origin)) = layers.first_of(["node.log_level", "node.log_format"]) {
+            return Err(ConfigError::NotEmbedded { key, origin });
+        }
+        for closed in Listener::ALL.into_iter().filter(|listener| !listeners.contains(listener)) {
+            if let Some((key, origin)) = layers.first_of(closed.advertise_key().map(|key| key.path)) {
+                return Err(ConfigError::NoEffect { key, origin, required: closed.addr_key().path });
+            }
+        }
         let resolved = Self::of_member(Texts { layers, defaults: Vec::new() }, &listeners)?;
         Ok(Self { is_embedded: true, ..resolved })
     }
@@ -107,23 +115,6 @@ impl Resolved {
     /// Whether the operator has set `key`, which has the form `section.name`.
     pub(crate) fn is_set(&self, key: &str) -> bool {
         self.settings.iter().any(|setting| setting.key == key && setting.origin != Origin::Default)
-    }
-
-    /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
-    /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
-    pub(crate) fn shared_settings(&self) -> Vec<String> {
-        // `triune dev` gives its members default directories. A member that joins them with `triune start` has no such
-        // defaults, so the values are passed on although the operator has not set them.
-        let is_dev_dir = |it: &Setting| Dev::DIRS.iter().any(|(key, _)| *key == it.key) && !it.value.is_empty();
-        let is_set = |it: &Setting| it.origin != Origin::Default || is_dev_dir(it);
-        let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
-        let is_exposed = |listener: &Listener| {
-            // The admin port has no advertised address, so it never counts as exposed.
-            listener.advertise_key().and(self.port(*listener)).is_some_and(|port| !port.advertise.is_loopback())
-        };
-        let shared = self.settings.iter().filter(is_shared).map(|setting| format!("{}={}", setting.key, setting.value));
-        let exposed = Listener::ALL.into_iter().filter(is_exposed);
-        shared.chain(exposed.map(|listener| format!("exposed={}", listener.name()))).collect()
     }
 
     /// Returns a port's addresses, or `None` if the port is closed.
@@ -164,6 +155,7 @@ impl Resolved {
     fn of_member(mut texts: Texts<'_>, listeners: &[Listener]) -> Result<Self, ConfigError> {
         texts.compute_defaults()?;
         texts.check_pairs()?;
+        texts.check_effects()?;
         let ports = listeners.iter().map(|&it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?;
         let node = texts.section()?;
         let limits = texts.limits(&node)?;
@@ -435,11 +427,31 @@ impl Texts<'_> {
             ("oidc.roles_claim", "oidc.issuer"),
             ("oidc.role_prefix", "oidc.roles_claim"),
         ];
-        // `auth.jwt_method` has a default, so it needs a key only if the operator has written it.
-        let jwt = self.layers.find("auth.jwt_method").map(|_| ("auth.jwt_method", "auth.jwt_key"));
         let is_broken = |(key, required): &(&str, &str)| !self.text(key).is_empty() && self.text(required).is_empty();
-        if let Some((key, required)) = REQUIRES.into_iter().chain(jwt).find(is_broken) {
+        if let Some((key, required)) = REQUIRES.into_iter().find(is_broken) {
             return Err(ConfigError::Requires { key, required });
+        }
+        Ok(())
+    }
+
+    /// Rejects a setting that changes a feature which is off. Writing its default changes nothing, and is accepted. So is
+    /// turning the feature off with an empty value, as a flag may do to override a file.
+    fn check_effects(&self) -> Result<(), ConfigError> {
+        const FEATURES: [(&str, &[&str]); 7] = [
+            ("archive.url", &["archive.retention", "archive.allow_standby"]),
+            ("standby.url", &["standby.identity"]),
+            ("mq.bucket", &["mq.bucket_delete_delay"]),
+            ("source.urls", &["source.retention", "source.retention_size"]),
+            ("tls.peer_ca", &["tls.peer_name"]),
+            ("auth.jwt_key", &["auth.jwt_method"]),
+            ("oidc.issuer", &["oidc.subject_claim", "oidc.allow_root", "oidc.grace_period"]),
+        ];
+        let is_changed = |path: &&'static str| self.layers.find(path).is_some_and(|it| it.text != known(path).default);
+        let is_missing = |path| self.text(path).is_empty() && self.layers.find(path).is_none();
+        for (required, paths) in FEATURES.into_iter().filter(|(required, _)| is_missing(required)) {
+            if let Some((key, origin)) = self.layers.first_of(paths.iter().copied().filter(is_changed)) {
+                return Err(ConfigError::NoEffect { key, origin, required });
+            }
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The settings of the binary itself, one struct for each section of the configuration file.
 //!
 //! Each row of `settings!` has the text of `--help`, the field, its parser, and its key: the path in the file, the flag
-//! and the default. `triune member add` copies a `shared` setting to the new member, but not a `local` one. A
+//! and the default. `triune status` compares a `shared` setting between the members, but not a `local` one. A
 //! `per_member` setting is rejected by `triune dev`, which chooses it for each of its members.
 
 use std::collections::{BTreeMap, BTreeSet};

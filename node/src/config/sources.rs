@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use triune_member::settings;
-use triune_member::settings::{Key, duration, local, shared, size};
+use triune_member::settings::{Key, duration, shared, size};
 #[cfg(feature = "mariadb")]
 use triune_txn::mariadb;
 use triune_txn::postgres;
@@ -39,7 +39,7 @@ impl fmt::Display for SourceUrl {
 pub(super) const KEY: Key = Key {
     help: "SQL database whose outbox to apply, such as shop=postgres://triune@db/shop. Can be repeated. With \
            authentication, its writes have the permissions of the Triune user NAME",
-    ..local("source.urls", "source", "").named("NAME=URL")
+    ..shared("source.urls", "source", "").named("NAME=URL")
 };
 
 settings! {

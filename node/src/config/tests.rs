@@ -212,10 +212,20 @@ fn dev_gives_each_member_its_own_ports_and_directory() {
 }
 
 #[test]
-fn a_member_that_joins_dev_learns_its_bucket() {
-    let has_bucket = |it: &Resolved| it.shared_settings().iter().any(|setting| setting.starts_with("mq.bucket="));
-    let dev = Dev::resolve(&layers(&[]).unwrap(), 3, false).unwrap();
-    assert!(dev.members.iter().all(has_bucket) && !has_bucket(&start(&[]).unwrap()));
+fn a_setting_of_a_feature_that_is_off_is_rejected() {
+    for (key, value, feature) in [
+        ("archive.retention", "30d", "archive.url"),
+        ("archive.allow_standby", "true", "archive.url"),
+        ("standby.identity", "key", "standby.url"),
+        ("mq.bucket_delete_delay", "2d", "mq.bucket"),
+        ("source.retention", "2d", "source.urls"),
+        ("tls.peer_name", "member", "tls.peer_ca"),
+        ("auth.jwt_method", "HS256", "auth.jwt_key"),
+        ("oidc.allow_root", "true", "oidc.issuer"),
+    ] {
+        rejected(&[(key, value)], key, &format!("has no effect without {feature}"));
+    }
+    start(&[("archive.allow_standby", "false")]).expect("a default changes nothing");
 }
 
 #[test]
@@ -251,7 +261,7 @@ fn the_password_of_a_source_is_never_shown() {
     let resolved = resolved.unwrap();
     let shown = resolved.settings().iter().find(|setting| setting.key == "source.urls").unwrap();
     assert_eq!(shown.value, "a=postgres://triune@db:5432/a,b=postgres://me@db1:5432,db2:5432/b");
-    assert!(!format!("{resolved:?} {:?}", resolved.shared_settings()).contains("secret"));
+    assert!(!format!("{resolved:?} {:?}", for_console(&resolved)).contains("secret"));
     for (text, advice) in [
         ("postgres://me:secret@db/a", "expected NAME=postgres://"),
         ("postgres://me:secret@db/a?b=postgres://", "the name of a source"),

@@ -1,4 +1,4 @@
-//! Finds `TRIUNE_*` variables that are probably misspelt. They cannot be errors, because other programs use the prefix.
+//! Finds `TRIUNE_*` variables that are probably misspelt. Other programs use the prefix too, so only those are errors.
 
 use super::keys::{self, KEYS};
 
@@ -14,20 +14,24 @@ pub(crate) const OF_CLIENTS: [&str; 8] = [
     "TRIUNE_ARCHIVE_RECIPIENT",
 ];
 
-/// Returns a warning for each unknown variable of this process that resembles a setting of a member.
-pub(crate) fn misspelt_settings() -> Vec<String> {
-    warnings(similar_setting)
+/// Returns the variable of a member's setting that `name` resembles, if `name` is unknown.
+pub(super) fn meant_setting(name: &str) -> Option<String> {
+    is_unknown(name).then(|| similar_setting(name)).flatten()
 }
 
 /// Returns a warning for each unknown variable of this process that resembles an option of the client commands.
 pub(crate) fn misspelt_options() -> Vec<String> {
-    warnings(|name| nearest(name, OF_CLIENTS.map(str::to_owned)))
+    let warning = |name: String| {
+        let meant = nearest(&name, OF_CLIENTS.map(str::to_owned))?;
+        // The value is left out, because it may be a password.
+        Some(format!("{name} is unknown and ignored; did you mean {meant}?"))
+    };
+    unknown().into_iter().filter_map(warning).collect()
 }
 
-fn warnings(similar: fn(&str) -> Option<String>) -> Vec<String> {
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(|name| is_unknown(name));
-    // The value is left out, because it may be a password.
-    names.filter_map(|name| Some(format!("{name} is unknown and ignored; did you mean {}?", similar(&name)?))).collect()
+/// Lists the `TRIUNE_*` variables of this process that neither Triune nor Kubernetes defines.
+pub(crate) fn unknown() -> Vec<String> {
+    std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(|name| is_unknown(name)).collect()
 }
 
 fn of_members() -> impl Iterator<Item = String> {
@@ -76,8 +80,7 @@ mod tests {
     use super::*;
 
     fn suggestion(name: &str) -> Option<String> {
-        let name = format!("{PREFIX}{name}");
-        is_unknown(&name).then(|| similar_setting(&name)).flatten()
+        meant_setting(&format!("{PREFIX}{name}"))
     }
 
     #[test]
@@ -96,8 +99,10 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_of_others_get_no_warning() {
-        for name in ["DATA_DIR", "CONFIG", "CACERT", "NAMESPACE", "VERSION", "ETCD_DIR", "SIM_SEED"] {
+    fn the_variables_of_others_are_accepted() {
+        for name in
+            ["DATA_DIR", "CONFIG", "CACERT", "NAMESPACE", "VERSION", "ETCD_DIR", "REDIS_DIR", "CONSOLE_URL", "SIM_SEED"]
+        {
             assert_eq!(suggestion(name), None, "{name}");
         }
         // A service may have any name, even that of a setting.

@@ -151,12 +151,10 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
 
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {
     let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
-    // Commands learn `ports` and `shared_settings` through the etcd port: the first to find the other ports, the second
-    // to print the start command of a new member.
+    // Commands find the other ports through the etcd port.
     let api = EtcdConfig {
         ports: [Listener::Redis, Listener::Kafka].into_iter().filter_map(port).collect(),
         request_bytes_max: config.kv.request_bytes_max,
-        shared_settings: config.shared_settings().into(),
         peer_scheme: listeners.peer_scheme(),
     };
     Ok(triune_kv::internal::add_with(host, listeners, &config.kv, api)?)

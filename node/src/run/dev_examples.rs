@@ -1,6 +1,6 @@
 //! The client commands that `triune dev` prints. A shell can run the output as it is.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::Write as _;
 
 use triune_listener::tls::ClientAuth;
 
@@ -38,17 +38,15 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
     if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != Listener::Etcd.default_port()) {
         stderr::print(format!("For other triune commands: export TRIUNE_ENDPOINTS={scheme}{addr}\n"));
     }
+    // Scripts wait for this line.
+    let subject = if member.is_read_only { "The read-only copy" } else { "Triune" };
+    stderr::print(format!("{subject} is ready. Try these in another terminal:\n"));
     // The commands come last on a terminal.
     stderr::flush();
     let mut stdout = std::io::stdout().lock();
-    let heading = match (stdout.is_terminal(), member.is_read_only) {
-        (false, _) => "",
-        (true, false) => "Triune is ready. Try these in another terminal:\n",
-        (true, true) => "The read-only copy is ready. Try these in another terminal:\n",
-    };
     let text: String = lines.into_iter().flatten().collect();
     // The members keep serving if stdout is closed.
-    let _unread = write!(stdout, "{heading}{text}").and_then(|()| stdout.flush());
+    let _unread = write!(stdout, "{text}").and_then(|()| stdout.flush());
 }
 
 /// What each client needs for TLS and login. Every option starts with a space.

@@ -30,8 +30,9 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     let chosen = config.settings().iter().filter(|setting| setting.origin != Origin::Default);
     let settings = Vec::from_iter(chosen.map(|setting| format!("{}={}", setting.key, setting.value))).join(" ");
     tracing::info!(version = env!("CARGO_PKG_VERSION"), member = node.name, settings, "starting Triune");
-    for warning in variables::misspelt_settings() {
-        tracing::warn!("{warning}");
+    let unknown = variables::unknown();
+    if !unknown.is_empty() {
+        tracing::info!(variables = unknown.join(" "), "ignoring variables that are not settings");
     }
     for warning in memory_warnings(config, available_memory()) {
         tracing::warn!("{warning}");

@@ -45,14 +45,31 @@ pub(super) async fn follow_until_promoted(plan: &Plan, stop: &watch::Receiver<bo
     }
     let certificates = settings::listeners(config).map_err(End::rejected)?.certificates;
     let standby = Arc::new(open(plan, url, Arc::clone(&disk)).map_err(failed)?);
+    let result = follow(plan, &standby, disk, &certificates, stop).await;
+    if matches!(result, Err(End::Rejected(_)))
+        && let Err(error) = standby.remove_if_unused()
+    {
+        tracing::warn!(%error, "cannot remove the files of the standby; empty the data directory");
+    }
+    result
+}
+
+async fn follow(
+    plan: &Plan,
+    standby: &Arc<Standby>,
+    disk: Arc<dyn Disk>,
+    certificates: &Arc<Certificates>,
+    stop: &watch::Receiver<bool>,
+) -> Result<(), End> {
+    let config = &plan.config;
     let serving =
-        open_admin_port(config, &certificates, standby.status_reader(), stop.clone()).await.map_err(End::rejected)?;
-    let network = network(config, &certificates, plan.files.unwrap_or_else(OpenFiles::embedded));
+        open_admin_port(config, certificates, standby.status_reader(), stop.clone()).await.map_err(End::rejected)?;
+    let network = network(config, certificates, plan.files.unwrap_or_else(OpenFiles::embedded));
     let transport = standby.bind(&*network).await.map_err(End::Rejected)?;
-    let reloading = tokio::spawn(Arc::clone(&certificates).watch());
+    let reloading = tokio::spawn(Arc::clone(certificates).watch());
 
     let process = Process { rehearsal: rehearsal_plan(plan), disk, runtime: Handle::current(), stop: stop.clone() };
-    let follower = Arc::clone(&standby);
+    let follower = Arc::clone(standby);
     let mut following = tokio::task::spawn_blocking(move || follower.run(&process));
     let result = tokio::select! {
         result = &mut following => result,

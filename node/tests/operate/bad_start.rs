@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use super::{channel, runtime, serving};
-use crate::harness::{Cluster, Server, until_async};
+use crate::harness::{Cluster, Server, until, until_async};
 
 fn triune(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_triune")).args(args).stdin(Stdio::null()).output().unwrap()
@@ -81,6 +81,30 @@ fn a_port_in_use_is_named() {
         &[&addr, "in use"],
     );
     let _ = std::fs::remove_dir_all(dir);
+}
+
+#[test]
+fn a_rejected_standby_leaves_a_directory_that_starts_without_the_flag() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let taken = TcpListener::bind(&cluster.admin_addrs()[0]).unwrap();
+    let archive = cluster.dir().to_owned();
+    cluster.env(0, "TRIUNE_STANDBY", archive);
+    cluster.launch(0);
+    assert!(!until("it exits", || cluster.exited(0)).success());
+    let files = std::fs::read_dir(cluster.data(0)).unwrap().map(|file| file.unwrap().file_name());
+    assert_eq!(Vec::from_iter(files), ["LOCK"]);
+
+    drop(taken);
+    cluster.reset_env(0);
+    cluster.bootstrap();
+}
+
+#[test]
+fn a_misspelt_variable_is_rejected() {
+    let mut start = Command::new(env!("CARGO_BIN_EXE_triune"));
+    let output = start.args(["start", "--data-dir", "/dev/null"]).env("TRIUNE_ETCD_QOUTA", "1").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(64) && text.contains("did you mean TRIUNE_ETCD_QUOTA?"), "{text}");
 }
 
 #[test]

@@ -139,6 +139,13 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     assert!(!root("user list").unwrap().contains("monitor"));
     root("user set ben --prefix order").unwrap();
     log_in("ben", "next");
+    // Without permissions, only the password changes. The variable has the exact bytes of the file.
+    assert_eq!(root("user set ben --new-password-file password").unwrap(), "updated user ben\n");
+    assert_eq!(log_in("ben", "secret").call("SET order:44 new"), "+OK");
+    shell(&cluster, "TRIUNE_PASSWORD='secret\n' triune topic list --user ben").unwrap();
+    assert!(root("user set ben").unwrap_err().contains("nothing to change"));
+    assert!(root("user set nobody --new-password-file next").unwrap_err().contains("there is no user nobody"));
+    root("user set ben --new-password-file next").unwrap();
     root("user set ben --prefix order --no-password").unwrap();
     assert!(shell(&cluster, "triune topic list --user ben:next").is_err());
     assert!(root("user set dora --all").unwrap().contains("password: "));
@@ -201,7 +208,7 @@ fn a_member_on_a_terminal_shows_that_it_joins_and_drains() {
 fn the_log_begins_with_the_version_and_names_the_members() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     cluster.flag("--log-format=json");
-    cluster.env(0, "TRIUNE_ETCD_QOUTA", "1");
+    cluster.env(0, "TRIUNE_COLOUR", "1");
     cluster.env(0, "TRIUNE_PEER_PORT_2380_TCP_ADDR", "10.0.0.1");
     (0..3).for_each(|at| cluster.launch(at));
     let events = until("a leader and a peer are named", || {
@@ -214,8 +221,7 @@ fn the_log_begins_with_the_version_and_names_the_members() {
     });
     assert_eq!(events[0]["version"], env!("CARGO_PKG_VERSION"));
     assert!(events[0]["settings"].as_str().unwrap().contains("node.log_format=json"), "{}", events[0]);
-    let warnings = events.iter().filter_map(|event| event["message"].as_str()).filter(|text| text.contains("TRIUNE_"));
-    assert!(warnings.eq(["TRIUNE_ETCD_QOUTA is unknown and ignored; did you mean TRIUNE_ETCD_QUOTA?"]));
+    assert!(events.iter().filter_map(|event| event["variables"].as_str()).eq(["TRIUNE_COLOUR"]));
 }
 
 fn shell(cluster: &Cluster, line: &str) -> Result<String, String> {

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use triune_cache::DATABASES;
 
-use crate::harness::{output, scratch, until};
+use crate::harness::{TIMEOUT, output, scratch, until};
 use crate::redis::Redis;
 
 #[test]
@@ -26,6 +26,19 @@ fn the_command_has_the_addresses_and_the_standard_streams() {
     let done = child.wait_with_output().unwrap();
     assert!(done.status.success() && done.stdout == b"input\nv\n" && done.stderr == b"error\n", "{done:?}");
     assert!(tmp.is_empty());
+}
+
+#[test]
+fn a_script_can_wait_for_the_ready_line() {
+    let tmp = Tmp::new();
+    let mut child = tmp.dev(&["--free-ports"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || lines.map(Result::unwrap).try_for_each(|line| sender.send(line)));
+    let is_ready = std::iter::from_fn(|| receiver.recv_timeout(TIMEOUT).ok()).any(|it| it.contains("Triune is ready"));
+    kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    child.wait().unwrap();
+    assert!(is_ready);
 }
 
 #[test]

@@ -180,14 +180,8 @@ impl Scenario {
             output.status.success().then(|| serde_json::from_slice::<Value>(&output.stdout).unwrap())
         })
         .await;
-        let line = answer["start"].as_str().unwrap().to_owned();
-        assert!(
-            line.contains(&format!("--name {name}")) && line.contains(&format!("--peer-addr {peer_addr}")),
-            "{line}"
-        );
-        let join =
-            line.split_whitespace().skip_while(|word| *word != "--join").nth(1).expect("the line joins").to_owned();
-        self.cluster.start_by(at, &[("--join", join)]);
+        let join = Vec::from_iter(answer["join"].as_array().unwrap().iter().map(|addr| addr.as_str().unwrap()));
+        self.cluster.start_by(at, &[("--join", join.join(","))]);
         self.cluster.launch(at);
         self.await_service(at).await;
         self.shared.active.borrow_mut().push(at);

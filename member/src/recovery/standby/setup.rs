@@ -28,6 +28,8 @@ pub struct Standby {
     pub(super) settings: StandbySettings,
     /// Has the disk ID under which the member will vote.
     pub(super) identity: Identity,
+    /// Whether this process has created the identity.
+    is_new: bool,
     pub(super) status: Arc<Mutex<StandbyStatus>>,
 }
 
@@ -98,7 +100,9 @@ impl Standby {
     /// # Errors
     /// If the disk fails, or the directory belongs to another member.
     pub fn open(disk: Arc<dyn Disk>, settings: StandbySettings) -> Result<Self, StandbyError> {
-        let disk_id = match Identity::load(&*disk)? {
+        let earlier = Identity::load(&*disk)?;
+        let is_new = earlier.is_none();
+        let disk_id = match earlier {
             Some(earlier) if earlier.name != settings.name => return Err(StandbyError::OtherMember(earlier.name)),
             Some(earlier) => earlier.disk,
             None => random_id().map_err(StandbyError::Random)?,
@@ -120,7 +124,20 @@ impl Standby {
         if settings.initial_cluster.len() > 1 {
             status.problems.insert(Check::Peers, "connecting to the other members".into());
         }
-        Ok(Self { disk, settings, identity, status: Arc::new(Mutex::new(status)) })
+        Ok(Self { disk, settings, identity, is_new, status: Arc::new(Mutex::new(status)) })
+    }
+
+    /// Removes the standby's files if this is its first start, and it has imported nothing. Call it after a failure, so
+    /// that the directory can start with other settings.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn remove_if_unused(&self) -> Result<(), StandbyError> {
+        // After an earlier start, a promotion may already count on the disk ID.
+        if self.is_new && Self::is_needed(&*self.disk)? && Position::read(&*self.disk)?.is_none() {
+            restore::cancel(&*self.disk)?;
+        }
+        Ok(())
     }
 
     /// Returns a function that reads the current status. It does not keep the directory locked.

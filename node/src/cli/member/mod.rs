@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-use triune_kv::internal::api::{NAME_HEADER, SETTING_HEADER, is_status_of};
+use triune_kv::internal::api::{NAME_HEADER, is_status_of};
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{
@@ -26,18 +26,20 @@ use triune_listener::HostPort;
 use triune_member::api::RequestError;
 
 use self::drain::PlacementClient;
+use super::addresses::{connectable, host_port};
 use super::client::{Channel, Target, rejected};
 use super::output::print_line;
-use super::start_command::{NewMember, StartCommand, connectable, host_port};
 use super::table::Table;
+use crate::config::parse_name;
 use crate::progress::{self, Unit};
+use crate::shell::shell_quote;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberAction {
     /// List the members with their roles, replication lag and addresses
     List(CommonOptions),
-    /// Add a member and print the command that starts it
-    Add(Box<Add>),
+    /// Add a member, and print the settings with which it joins
+    Add(Add),
     /// Drain and remove a member. Its process exits, and its data directory cannot be reused
     Remove {
         #[command(flatten)]
@@ -66,8 +68,12 @@ pub(super) struct CommonOptions {
 
 #[derive(Debug, Args)]
 pub(super) struct Add {
-    #[command(flatten)]
-    new: NewMember,
+    /// Name of the new member
+    #[arg(value_parser = |text: &str| parse_name(text).map_err(|expected| format!("expected {expected}")))]
+    name: String,
+    /// Address that it advertises to peers
+    #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
+    peer_addr: HostPort,
     /// Keep the member a learner until `member promote`. By default, it is promoted automatically when a voter is
     /// needed
     #[arg(long)]
@@ -96,7 +102,7 @@ pub(super) struct Update {
 pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
     match action {
         MemberAction::List(common) => list(common).await,
-        MemberAction::Add(add) => self::add(*add).await,
+        MemberAction::Add(add) => self::add(add).await,
         MemberAction::Remove { change, cancel: false } => remove(change).await,
         MemberAction::Remove { change, cancel: true } => cancel_removal(change).await,
         MemberAction::Promote(change) => promote(change).await,
@@ -138,11 +144,10 @@ async fn list(common: CommonOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
-    let NewMember { name, peer_addr, .. } = &new;
+async fn add(Add { name, peer_addr, learner, common }: Add) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let before = server.members().await?.members;
-    if before.iter().any(|member| member.name == *name) {
+    if before.iter().any(|member| member.name == name) {
         bail!(
             "the cluster already has a member named {name}; choose another name. If {name} lost its disk, start it \
              with its usual command and an empty --data-dir"
@@ -151,21 +156,15 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     // This only selects the advice below, so a failure must not prevent the addition.
     let placement = PlacementClient::find(&server, &common.target).await;
 
-    let member = MemberAddRequest { peer_ur_ls: vec![peer_url(peer_addr, before.first())], is_learner: learner };
-    let request = add_request(name, member)?;
-    let response = server.client().member_add(request).await.map_err(|status| server.rejected(&status))?;
-    let settings: Vec<_> =
-        response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
-    let start = StartCommand::new(&new, &before, &settings);
-    let uses_tls = settings.iter().any(|setting| setting.starts_with("tls."));
-    let response = response.into_inner();
+    let member = MemberAddRequest { peer_ur_ls: vec![peer_url(&peer_addr, before.first())], is_learner: learner };
+    let request = add_request(&name, member)?;
+    let response = server.client().member_add(request).await.map_err(|status| server.rejected(&status))?.into_inner();
     let member = response.member.unwrap_or_default();
+    let started = before.iter().filter(|member| !member.name.is_empty());
+    let join = Vec::from_iter(started.flat_map(|member| &member.peer_ur_ls).map(|url| host_port(url)));
     if common.json {
         let member = member_json(&member, None);
-        return print_json(
-            response.header.unwrap_or_default(),
-            &json!({ "member": member, "start": start.to_string() }),
-        );
+        return print_json(response.header.unwrap_or_default(), &json!({ "member": member, "join": join }));
     }
 
     let next = match placement {
@@ -173,15 +172,14 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         Ok(Some(_)) | Err(_) => "it receives replicas once it starts",
         Ok(None) => "it becomes a voter once it has caught up, if the cluster needs one",
     };
-    print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
-    if new.zone.is_none() && matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
-        print_line("Other members have a zone. Add --zone ZONE to this command.");
-    }
-    if uses_tls {
-        print_line("The file paths are those of an existing member. Put the new member's own certificate there first.");
-    }
-    if start.insecure {
-        print_line("With --insecure, anyone who can reach these addresses can read and write all data.");
+    print_line(&format!("member {} added; {next}.", id_text(member.id)));
+    print_line(&format!(
+        "Start it at {peer_addr} with an empty data directory, and these in place of --initial-cluster:"
+    ));
+    print_line(&format!("\n  --name {name} --join {}\n", shell_quote(&join.join(","))));
+    print_line("Otherwise configure it like the other members. `triune status` then reports settings that differ.");
+    if matches!(placement, Ok(Some(placement)) if placement.has_zones()) {
+        print_line("Other members have a zone, so give it a --zone too.");
     }
     Ok(())
 }

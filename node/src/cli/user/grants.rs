@@ -47,12 +47,17 @@ pub(super) struct Grants {
     /// and --prefix do not include this
     #[arg(long)]
     scripts: bool,
-    /// An existing role, "monitor" for the metrics, "auditor" for the audit log, or "root" for everything
+    /// An existing role, "monitor" for the status and the metrics, "auditor" for the audit log, or "root" for everything
     #[arg(long = "role", value_name = "ROLE")]
     pub(super) roles: Vec<String>,
 }
 
 impl Grants {
+    /// Whether none of the options was given.
+    pub(super) fn is_empty(&self) -> bool {
+        self.roles.is_empty() && self.permissions(false).is_empty()
+    }
+
     pub(super) fn permissions(&self, is_read_only: bool) -> Vec<Permission> {
         let permissions = Permissions {
             all: self.all,

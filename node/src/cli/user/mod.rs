@@ -38,8 +38,9 @@ pub(super) enum Action {
     #[command(override_usage = "triune user add <NAME> <PERMISSIONS>... [OPTIONS]")]
     #[command(after_help = "Example: triune user add shop --prefix order --cache jobs --topic 'invoices.*'")]
     Add(Box<User>),
-    /// Create a user or replace its permissions. The password is unchanged unless an option sets it
-    #[command(override_usage = "triune user set <NAME> <PERMISSIONS>... [OPTIONS]")]
+    /// Create a user, or replace its permissions or its password. What is not given stays unchanged
+    #[command(override_usage = "triune user set <NAME> [PERMISSIONS]... [OPTIONS]")]
+    #[command(mut_group("Grants", |grants| grants.required(false)))]
     Set(Box<User>),
     /// List the users with their roles and permissions
     List {
@@ -122,23 +123,37 @@ async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
 /// Changes only what differs, so that the user's clients do not notice a rerun.
 async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     let name = &user.name;
+    let sets_password = user.no_password || user.new_password_file.is_some();
+    let sets_permissions = !user.grants.is_empty();
+    ensure!(sets_permissions || !user.read_only, "--read-only needs the permissions that it restricts");
+    ensure!(sets_permissions || sets_password, "nothing to change; give permissions, or --new-password-file");
     if !auth.check(auth.client().user_list(AuthRequest {}).await)?.users.contains(name) {
+        ensure!(sets_permissions, "there is no user {name}; to create it, give its permissions too");
         return add(auth, user).await;
     }
-    let password = (user.no_password || user.new_password_file.is_some()).then(|| user.password()).transpose()?;
-    let before = auth.held_permissions(name).await?;
-    let permissions = user.grants.permissions(user.read_only);
-    let grants = auth.set_grants(name, &permissions, &user.grants.roles).await;
-    grants.with_context(|| format!("cannot change the permissions of user {name}"))?;
-    let after = describe_permissions(&permissions, &user.grants.roles);
-    print_changes(&before, &after);
-    let mut has_changed = before != after;
+    let password = sets_password.then(|| user.password()).transpose()?;
+    let mut has_changed = false;
+    if sets_permissions {
+        has_changed = replace_permissions(auth, user).await?;
+    }
     if let Some(password) = password {
         let changed = auth.set_password(name, password).await;
         has_changed |= changed.with_context(|| format!("cannot change the password of user {name}"))?;
     }
     print_line(&if has_changed { format!("updated user {name}") } else { format!("user {name} is up to date") });
     Ok(())
+}
+
+/// Returns whether the permissions have changed.
+async fn replace_permissions(auth: &Auth<'_>, user: &User) -> anyhow::Result<bool> {
+    let name = &user.name;
+    let before = auth.held_permissions(name).await?;
+    let permissions = user.grants.permissions(user.read_only);
+    let grants = auth.set_grants(name, &permissions, &user.grants.roles).await;
+    grants.with_context(|| format!("cannot change the permissions of user {name}"))?;
+    let after = describe_permissions(&permissions, &user.grants.roles);
+    print_changes(&before, &after);
+    Ok(before != after)
 }
 
 /// Prints the difference between two results of [`describe_permissions`].

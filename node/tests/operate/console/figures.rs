@@ -58,8 +58,8 @@ fn health_and_fault_tolerance_follow_the_failures() {
 #[test]
 fn the_counts_of_keys_and_offsets_are_those_of_a_known_load() {
     let (cluster, addr) = one_member(&[]);
-    command(&cluster, 0, "topic create t --partitions 2").unwrap();
     let mut redis = Redis::connect(&addr);
+    command(&cluster, 0, "topic create t --partitions 2").unwrap();
     redis.call(&["MQ.PRODUCE t k v PARTITION 0"; 3].join(";"));
     command(&cluster, 0, "consumer-group reset g t --to latest").unwrap();
     redis.call("MQ.PRODUCE t k v PARTITION 1;KV.PUT k 1;SET brief 1 PX 1;SET lasting 1");
@@ -71,7 +71,7 @@ fn the_counts_of_keys_and_offsets_are_those_of_a_known_load() {
         ("/topic?name=t", "Next offset", &["3", "1"]),
         ("/consumer-groups", "Lag", &["1"]),
         ("/consumer-groups", "Topics", &["1"]),
-        ("/consumer-group?name=g", "Committed offset", &["3", "0"]),
+        ("/consumer-group?id=g", "Committed offset", &["0", "3"]),
         ("/keys", "Version", &["2"]),
         ("/keys", "Mod revision", &[revision.trim_start_matches(':')]),
     ] {

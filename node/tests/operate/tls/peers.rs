@@ -23,7 +23,7 @@ async fn a_member_joins_and_copies_the_data_over_tls() {
     let target = format!("--timeout 60s --endpoints {} {MUTUAL}", etcd[0]);
     assert_contains(
         secured.triune(&format!("member add m1 --peer-addr {} {target}", peers[1]), "").unwrap(),
-        "--tls-client-auth=true",
+        &format!("--join {}", peers[0]),
     );
     secured.cluster.start_by(1, &[("--join", peers[0].clone())]);
     secured.cluster.launch(1);

@@ -5,12 +5,13 @@ use bytes::Bytes;
 
 use crate::names::retry_topic;
 use crate::wire::{
-    AlterableConfig, Api, DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, FetchPartitionResponse,
-    FetchRequest, FetchTopic, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, ListOffsetsPartition,
-    ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic, PartitionProduceData, ProduceRequest,
-    TopicProduceData, Writer,
+    AlterableConfig, Api, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteRecordsPartition,
+    DeleteRecordsRequest, DeleteRecordsTopic, FetchPartitionResponse, FetchRequest, FetchTopic,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, ListOffsetsPartition, ListOffsetsRequest,
+    ListOffsetsTopic, MetadataRequest, MetadataRequestTopic, PartitionProduceData, ProduceRequest, TopicProduceData,
+    Writer,
 };
-use crate::{Batch, CommittedFilter, RawRecord, Sequence};
+use crate::{BATCH_BYTES_DEFAULT, Batch, CommittedFilter, RawRecord, Sequence, Setting};
 
 /// What a lookup does about a topic that does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +111,22 @@ pub fn restore_dead_letter(letter: &mut RawRecord) -> Option<String> {
     }
     letter.headers.retain(|(name, _)| !name.starts_with(b"__dlq.errors."));
     Some(topic)
+}
+
+/// Creates a retry topic that accepts and keeps each restored dead letter, whatever the defaults of the brokers are.
+/// Compaction would reject jobs without a key, and remove those that share one.
+pub fn create_retry_topic(name: &str) -> CreateTopicsRequest {
+    let values =
+        [(Setting::CleanupPolicy, "delete".into()), (Setting::MaxMessageBytes, (2 * BATCH_BYTES_DEFAULT).to_string())];
+    let configs = values.map(|(setting, text)| CreatableTopicConfig { name: setting.name().into(), value: Some(text) });
+    let topic = CreatableTopic {
+        name: name.into(),
+        num_partitions: 1,
+        replication_factor: -1,
+        configs: configs.into(),
+        ..Default::default()
+    };
+    CreateTopicsRequest { topics: vec![topic], ..Default::default() }
 }
 
 /// The timestamp with which [`list_offsets`] finds a partition's first offset.

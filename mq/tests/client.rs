@@ -597,6 +597,37 @@ async fn a_job_whose_locks_all_expire_is_kept_and_a_letter_without_a_copy_stays(
 }
 
 #[tokio::test]
+async fn a_job_is_kept_in_a_dead_letter_topic_that_was_created_before_the_first_failure() {
+    let cluster = start(1).await;
+    let topic = topic_at(&cluster, 0);
+    let failed = topic.dead_letters("w");
+    failed.set("retention.ms", "86400000").await.unwrap();
+    topic.send(&7).header("large", vec![0_u8; (1 << 20) - 100]).await.unwrap();
+    next_job(&mut topic.worker("w").await.unwrap()).await.reject().await.unwrap();
+    assert_eq!(peek_values(&failed).await, [7]);
+
+    topic.dead_letters("other").set("errors.deadletterqueue.group.enable", "false").await.unwrap();
+    assert_eq!(kind(next_job(&mut topic.worker("other").await.unwrap()).await.reject().await), INVALID);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_redrive_does_not_depend_on_the_defaults_for_new_topics() {
+    let cluster = start_with(1, Settings { auto_create_topics: false, ..Settings::default() }, None).await.unwrap();
+    set_group(&cluster, "w", "share.heartbeat.interval.ms", "500").await;
+    let topic = topic_at(&cluster, 0);
+    topic.set("max.message.bytes", "2000000").await.unwrap();
+    // A dead letter can hold this job, but a topic with the default limit cannot.
+    topic.send(&7).header("large", vec![0_u8; (1 << 20) - 20]).await.unwrap();
+    let mut worker = topic.worker("w").await.unwrap();
+    next_job(&mut worker).await.reject().await.unwrap();
+
+    assert_eq!(topic.dead_letters("w").redrive().await.unwrap(), 1);
+    assert_eq!(next_job(&mut worker).await.topic(), "t.retry.w");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_shutdown_does_not_count_as_a_delivery() {
     let mut cluster = start(1).await;
     send_all(&topic_at(&cluster, 0), 0..1).await;

@@ -3,6 +3,7 @@
 //! A letter is deleted only after its record is stored again. So an interrupted redrive can repeat a job, but cannot
 //! lose one.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -60,6 +61,7 @@ pub(super) fn redrive<'a>(client: &'a Client, name: &'a str) -> BoxFuture<'a, Re
         if topic.settings.get(Setting::TakesDeadLetters) == 0 {
             return Err(Error::new(ErrorKind::Invalid, format!("{name} is not a dead-letter topic")));
         }
+        let mut retry_topics = BTreeSet::new();
         for partition in 0..topic.partitions {
             let mut scan = Scan::start(client, &topic, partition).await?;
             while let Some(letters) = scan.next().await? {
@@ -67,6 +69,11 @@ pub(super) fn redrive<'a>(client: &'a Client, name: &'a str) -> BoxFuture<'a, Re
                 for mut letter in letters {
                     let retry_topic = calls::restore_dead_letter(&mut letter);
                     count += u64::from(retry_topic.is_some());
+                    if let Some(retry_topic) = &retry_topic
+                        && retry_topics.insert(retry_topic.clone())
+                    {
+                        create_retry_topic(client, retry_topic).await?;
+                    }
                     // Only a prefix can be deleted, so a letter that cannot be restored is appended again.
                     let target = Arc::from(retry_topic.as_deref().unwrap_or(name));
                     letter.timestamp_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
@@ -78,6 +85,21 @@ pub(super) fn redrive<'a>(client: &'a Client, name: &'a str) -> BoxFuture<'a, Re
         }
         Ok(count)
     })
+}
+
+/// Creates a retry topic, unless it exists.
+async fn create_retry_topic(client: &Client, name: &str) -> Result<(), Error> {
+    if find(client, name).await?.is_some() {
+        return Ok(());
+    }
+    let attempt = |_| async {
+        let result = only(client.context.connect().call(&calls::create_retry_topic(name)).await?.topics)?;
+        match result.error_code {
+            ErrorCode::TOPIC_ALREADY_EXISTS => Ok(()),
+            code => check(name, code, result.error_message),
+        }
+    };
+    client.context.session.retry(RequestKind::IdempotentWrite, attempt).await
 }
 
 /// Looks up a topic. It exists only if the leader says so, and the user may describe it.

@@ -29,7 +29,7 @@ use crate::wire::{
     AcknowledgementBatch, ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition,
     ShareAcknowledgedTopic, ShareTopic,
 };
-use crate::{BATCH_BYTES_DEFAULT, NewTopic, QueueError, Setting, Settings, TopicDescription};
+use crate::{BATCH_BYTES_DEFAULT, NewTopic, QueueError, Setting, SettingEdit, Settings, TopicChange, TopicDescription};
 
 /// Whether a consumer's session continues after its acknowledgements. Closing a session releases its remaining locks.
 #[derive(Clone, Copy, PartialEq)]
@@ -147,15 +147,24 @@ impl ShareHandler {
 
     /// Creates the default dead-letter topic of a typed worker, unless it exists. That needs no permission, because the
     /// name follows from the share group's. After a failure the records keep waiting, and the next one tries again.
+    ///
+    /// A reader may have created it as an ordinary topic. It then gets those settings that nobody has chosen.
     pub(super) async fn create_dead_letter_topic(&self, group_id: &str, rules: &Rules) {
         let name = &rules.dead_letter_topic;
         if !embedded::is_caller() || *name != dead_letter_topic(group_id) {
             return;
         }
-        let found = self.router.read_local(requests::describe_topics(vec![name.clone()])).await;
-        if found.is_ok_and(|topics| topics.iter().all(Result::is_err)) {
-            let topic = NewTopic { settings: dead_letter_settings(), ..NewTopic::new(name, 1) };
+        let Ok(found) = self.router.read_local(requests::describe_topics(vec![name.clone()])).await else { return };
+        let Some(Ok(existing)) = found.first() else {
+            let settings = Settings::default().with(&dead_letter_edits(&Settings::default()));
+            let topic = NewTopic { settings, ..NewTopic::new(name, 1) };
             _ = self.router.write(requests::create_topics(vec![topic])).await;
+            return;
+        };
+        if !existing.settings.overrides(Setting::TakesDeadLetters) {
+            let edits = dead_letter_edits(&existing.settings);
+            let change = TopicChange { name: name.clone(), edits, ..TopicChange::default() };
+            _ = self.router.write(requests::alter_topics(vec![change])).await;
         }
     }
 
@@ -312,15 +321,17 @@ impl ShareHandler {
     }
 }
 
-/// Returns settings that keep each dead letter with its copy, whatever the defaults of the brokers are.
-fn dead_letter_settings() -> Settings {
+/// Returns the edits that keep each dead letter with its copy, whatever the defaults of the brokers are. They leave
+/// the overrides of `current` alone.
+fn dead_letter_edits(current: &Settings) -> Vec<SettingEdit> {
     let values = [
         (Setting::TakesDeadLetters, "true"),
         (Setting::CleanupPolicy, "delete"),
         // A letter is larger than its record.
         (Setting::MaxMessageBytes, &(2 * BATCH_BYTES_DEFAULT).to_string()),
     ];
-    Settings::default().with(&values.map(|(setting, text)| setting.set(text).expect("the value is valid")))
+    let unset = values.into_iter().filter(|(setting, _)| !current.overrides(*setting));
+    unset.map(|(setting, text)| setting.set(text).expect("the value is valid")).collect()
 }
 
 /// Checks the two ids of a request, and the permission on its share group.

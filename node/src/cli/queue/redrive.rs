@@ -9,10 +9,10 @@ use std::ops::Range;
 use anyhow::{Context as _, ensure};
 use triune_mq::internal::Setting;
 use triune_mq::internal::calls::{self, PRODUCE_BYTES_MAX};
-use triune_mq::wire::{PartitionProduceData, RESOURCE_TOPIC};
+use triune_mq::wire::{ErrorCode, PartitionProduceData, RESOURCE_TOPIC};
 use triune_mq::{Batch, RawRecord};
 
-use super::client::{Client, Partition, select_partitions};
+use super::client::{Client, Partition, check, select_partitions};
 use super::{produce, settings};
 
 /// How many letters were sent again, and how many had no copy of their record.
@@ -76,7 +76,12 @@ fn redrive(
 
 /// Appends to the first partition. Jobs have no order, and any number of workers can share a partition.
 fn append(client: &mut Client, topic: &str, records: &[RawRecord]) -> anyhow::Result<()> {
-    client.topic_or_create(topic)?;
+    if client.topic(topic).is_err() {
+        let results = client.call(&calls::create_retry_topic(topic))?.topics;
+        for result in results.into_iter().filter(|result| result.error_code != ErrorCode::TOPIC_ALREADY_EXISTS) {
+            check(result.error_code, result.error_message).with_context(|| format!("cannot create topic {topic}"))?;
+        }
+    }
     let largest = records.iter().map(calls::encoded_bytes_max).max().unwrap_or(1);
     for records in records.chunks((PRODUCE_BYTES_MAX / largest).max(1)) {
         let batch = PartitionProduceData { index: 0, records: Batch::build(records, None).bytes().clone() };

@@ -314,6 +314,8 @@ pub enum Output {
     Slow(Vec<NodeId>),
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     OutOfService(Vec<NodeId>),
+    /// The peers that have [diverged](Self::Diverged) in any group, and have not begun their repair.
+    DivergedPeers(Vec<NodeId>),
     /// The peers whose election priority is lower than this member's.
     LowerPriority(Vec<NodeId>),
     /// The progress of all replicas of `member`, which may be this one. It is sent at least once a second.

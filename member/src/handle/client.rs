@@ -134,6 +134,8 @@ pub struct Topology {
     pub slow: Vec<NodeId>,
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     pub out_of_service: Vec<NodeId>,
+    /// The peers that have [diverged](Output::Diverged) in any group, and have not begun their repair.
+    pub diverged: Vec<NodeId>,
     /// The peers whose election priority is lower than this member's.
     pub lower_priority: Vec<NodeId>,
     /// The leaders of the data groups, as this member's replicas know them. Use [`Topology::leader_of`].
@@ -167,6 +169,22 @@ impl Topology {
     pub fn led(&self) -> BTreeSet<GroupId> {
         let groups = self.other_leaders.keys().copied().chain([GroupId(0)]);
         groups.filter(|group| self.leader_of(*group) == Some(self.node)).collect()
+    }
+
+    /// Whether `member` is a peer that is in service, and whose state is not known to be wrong.
+    pub(crate) fn is_sound_peer(&self, member: NodeId) -> bool {
+        member != self.node && !self.out_of_service.contains(&member) && !self.diverged.contains(&member)
+    }
+
+    /// Whether the peers can replace the state file that contains `group`, and none of them is being repaired.
+    ///
+    /// The data groups share a file, so each needs a copy elsewhere. A diverged peer does not count. Its snapshot would
+    /// give its wrong state a majority.
+    pub fn can_replace_state(&self, group: GroupId, is_connected: impl Fn(NodeId) -> bool) -> bool {
+        let serves = |peer| self.is_sound_peer(peer) && is_connected(peer);
+        let has_other_copies = !is_data_group(group)
+            || self.placement.data_rows().all(|(_, row)| !row.names(self.node) || row.voters().any(serves));
+        has_other_copies && self.leader.is_some_and(serves) && self.out_of_service.is_empty()
     }
 }
 

@@ -527,12 +527,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
         sleep(Duration::from_millis(round * REPAIR_ROUND_MS - now_ms)).await;
 
         let topology = member_client.topology().borrow().clone();
-        let serves = |peer: NodeId| {
-            peer != topology.node && transport.is_connected(peer) && !topology.out_of_service.contains(&peer)
-        };
-        let has_other_copies = group == FIRST_GROUP
-            || topology.placement.data_rows().all(|(_, row)| !row.names(topology.node) || row.voters().any(serves));
-        if has_other_copies && topology.leader.is_some_and(serves) && topology.out_of_service.is_empty() {
+        if topology.can_replace_state(group, |peer| transport.is_connected(peer)) {
             let turn = round.checked_rem(topology.members.len() as u64);
             let next = turn.and_then(|turn| topology.members.get(turn as usize));
             if next.is_none_or(|member| member.node() == topology.node) {
@@ -549,6 +544,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
             } else {
                 tracing::error!(%group, "serving from a corrupt state file until another member leads and no repair is running");
             }
+            let serves = |peer| topology.is_sound_peer(peer) && transport.is_connected(peer);
             if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
                 for led in topology.led() {
                     member_client.request_with_retry(|| Request::Resign(led)).await;

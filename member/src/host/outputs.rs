@@ -123,6 +123,7 @@ impl OutputSink<Output> for Outputs {
             Output::OutOfService(nodes) => {
                 self.member_client.update_topology(|topology| topology.out_of_service = nodes)
             }
+            Output::DivergedPeers(nodes) => self.member_client.update_topology(|topology| topology.diverged = nodes),
             Output::RemovedPeer { node, addr } => self.peers.keep_removed(node, &addr),
             Output::Diverged(group) => {
                 self.signals.diverged.send_replace(Some(group));

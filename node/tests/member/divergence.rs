@@ -1,10 +1,12 @@
 //! Members compare their digests. One that differs from a majority stops serving the group, and is repaired.
 
+use std::sync::Arc;
+
 use prost::Message as _;
-use triune_member::ProtocolKind;
 use triune_member::api::*;
 use triune_member::store::Ops;
 use triune_member::testing::MemberLimits;
+use triune_member::{ProtocolKind, Topology};
 use triune_storage::{OrderedStore as _, StoreBatch};
 use triune_transport::{GroupId, Nanos};
 
@@ -118,6 +120,28 @@ fn a_replica_that_always_lags_is_compared_too() {
         c.run_for(Nanos::from_millis(100));
     }
     assert_eq!(diverged(&c), [slow]);
+}
+
+#[test]
+fn a_state_file_is_not_given_up_for_the_copy_of_a_diverged_peer() {
+    let mut c = cluster(ProtocolKind::Raft);
+    let group = data_group(0);
+    let [own, odd, good] = [0, 1, 2].map(|n| c.nodes[n].id);
+    let topology = |c: &Cluster, leader| Topology {
+        node: own,
+        leader: Some(leader),
+        placement: Arc::new(c.member(0).placement().clone()),
+        diverged: c.nodes[0].diverged_peers.clone(),
+        ..Topology::default()
+    };
+    restart_with(&mut c, 1, group, 7);
+    c.run_for(Nanos::from_secs(5));
+    assert!(!topology(&c, odd).can_replace_state(group, |peer| peer == odd));
+    assert!(!topology(&c, odd).can_replace_state(FIRST_GROUP, |_| true));
+    assert!(topology(&c, good).can_replace_state(group, |_| true), "diverged members must not wait for each other");
+
+    repair(&mut c, 1, group);
+    assert!(topology(&c, odd).can_replace_state(group, |peer| peer == odd));
 }
 
 #[test]

@@ -62,6 +62,7 @@ pub(super) struct Node {
     pub(super) fatal: Option<Fatal>,
     /// The groups that it has reported as diverged.
     pub(super) diverged: Vec<GroupId>,
+    pub(super) diverged_peers: Vec<NodeId>,
     pub(super) drained: bool,
     pub(super) installs: usize,
     /// Each change of whether it follows the log of a group.
@@ -182,6 +183,7 @@ impl Cluster {
             ended: BTreeMap::new(),
             fatal: None,
             diverged: Vec::new(),
+            diverged_peers: Vec::new(),
             drained: false,
             installs: 0,
             following: Vec::new(),
@@ -282,6 +284,7 @@ impl Cluster {
             ended: BTreeMap::new(),
             fatal: None,
             diverged: Vec::new(),
+            diverged_peers: Vec::new(),
             drained: false,
             installs: 0,
             following: Vec::new(),
@@ -556,6 +559,7 @@ impl Cluster {
                 assert!(self.expects_divergence, "{} has diverged in group {group}", node.name);
                 node.diverged.push(group);
             }
+            Output::DivergedPeers(peers) => node.diverged_peers = peers,
             Output::Fatal(fatal) => node.fatal = Some(fatal),
             Output::Drained => node.drained = true,
             other => panic!("an output this kit does not know: {other:?}"),

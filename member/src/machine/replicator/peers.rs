@@ -30,6 +30,7 @@ use crate::machine::queues::{ToClock, ToFrontend, Turn};
 pub(super) struct Peers {
     received: BTreeMap<NodeId, Received>,
     published_out_of_service: Vec<NodeId>,
+    published_diverged: Vec<NodeId>,
     published_lower_priority: Vec<NodeId>,
     sent_availability: Availability,
     sent_blocked_groups: BTreeSet<GroupId>,
@@ -162,12 +163,18 @@ impl Replicator {
         self.step_clocks(turn, ToClock::Report(from, clocks));
     }
 
-    /// Tells the host which peers are out of service, and which have a lower priority, if that has changed.
+    /// Tells the host which peers are out of service, have diverged or have a lower priority, if that has changed.
     fn publish_availability(&mut self, turn: &mut Turn<'_>) {
         let out_of_service = self.peers.select(|peer| peer.is_stopping || peer.is_repairing);
         if out_of_service != self.peers.published_out_of_service {
             self.peers.published_out_of_service.clone_from(&out_of_service);
             turn.output(Output::OutOfService(out_of_service));
+        }
+
+        let diverged = self.peers.select(|peer| peer.has_diverged);
+        if diverged != self.peers.published_diverged {
+            self.peers.published_diverged.clone_from(&diverged);
+            turn.output(Output::DivergedPeers(diverged));
         }
 
         let own_penalty = u32::from(u8::MAX - self.factory.config.priority);

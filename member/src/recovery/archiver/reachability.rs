@@ -144,8 +144,8 @@ async fn choose_successor(io: &impl CoordinatorIo, candidates: Vec<NodeId>) -> O
 
 /// Lists the other voters of group 0 that are fit to lead.
 fn candidates(io: &impl CoordinatorIo) -> Vec<NodeId> {
-    let Topology { node, members, stuck, slow, out_of_service, .. } = io.topology();
-    let unfit = [stuck, slow, out_of_service].concat();
+    let Topology { node, members, stuck, slow, out_of_service, diverged, .. } = io.topology();
+    let unfit = [stuck, slow, out_of_service, diverged].concat();
     let voters = members.iter().filter(|record| !record.learner).map(|record| record.node());
     voters.filter(|voter| *voter != node && !unfit.contains(voter) && io.is_connected(*voter)).collect()
 }

@@ -268,6 +268,7 @@ impl Simulation {
             | Output::Disconnected(_)
             | Output::Slow(_)
             | Output::OutOfService(_)
+            | Output::DivergedPeers(_)
             | Output::LowerPriority(_) => {}
             Output::Following { group, is_following } => {
                 self.trace.event(self.now, self.nodes[n].id, "following", &(group, is_following));

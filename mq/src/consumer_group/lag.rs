@@ -124,11 +124,11 @@ impl LagReport {
                 continue;
             }
             for (topic, partitions) in &mut group.topics {
-                let offsets = &topics[topic];
+                let Some(offsets) = topics.get(topic) else { continue };
                 partitions.retain(|at| (at.partition as usize) < offsets.len());
                 for at in partitions {
                     let gaps = self.gaps.get(topic, at.partition);
-                    let end = offsets[at.partition as usize].end.max(at.committed);
+                    let end = offsets.get(at.partition as usize).map_or(0, |offsets| offsets.end).max(at.committed);
                     at.lag = gaps.count_outside(at.committed..end);
                     at.committed = gaps.skip(at.committed);
                 }

@@ -235,7 +235,7 @@ impl Producers {
     /// Drops the least recently used state if it has expired, or if there are more than `states_max`.
     pub(super) fn drop_oldest(&mut self, now_ms: u64, states_max: usize) -> Option<Dropped> {
         let key = *self.by_age.first_key_value()?.1;
-        let is_expired = (now_ms / 1000).saturating_sub(self.by_key[&key].used_secs) > IDLE_SECS_MAX;
+        let is_expired = (now_ms / 1000).saturating_sub(self.by_key.get(&key)?.used_secs) > IDLE_SECS_MAX;
         if !is_expired && self.by_age.len() <= states_max {
             return None;
         }

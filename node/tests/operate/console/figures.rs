@@ -71,7 +71,7 @@ fn the_counts_of_keys_and_offsets_are_those_of_a_known_load() {
         ("/topic?name=t", "Next offset", &["3", "1"]),
         ("/consumer-groups", "Lag", &["1"]),
         ("/consumer-groups", "Topics", &["1"]),
-        ("/consumer-group?id=g", "Committed offset", &["0", "3"]),
+        ("/consumer-group?id=g", "Offset", &["0", "3"]),
         ("/keys", "Version", &["2"]),
         ("/keys", "Mod revision", &[revision.trim_start_matches(':')]),
     ] {

@@ -125,9 +125,6 @@ impl NodeBuilder {
         for warning in memory_warnings(&plan.config, available_memory()) {
             tracing::warn!("{warning}");
         }
-        for key in ["node.log_level", "node.log_format"].into_iter().filter(|key| plan.config.is_set(key)) {
-            tracing::warn!(key, "an embedded member ignores this setting; configure the application's log instead");
-        }
         if let Some(restore) = &self.restore {
             restore.run(&plan)?;
         }

@@ -11,7 +11,8 @@ old=$dir/root/usr/lib/postgresql/15/bin
 new=$dir/new/bin
 # PostgreSQL refuses to run as root.
 as_user() { if ((EUID)); then "$@"; else setpriv --reuid=nobody --regid=nogroup --clear-groups "$@"; fi; }
-trap 'for port in 15 18; do as_user "$new/pg_ctl" stop -s -m immediate -D "data$port" || true; done; rm -rf "$dir"' EXIT
+stop() { as_user "$new/pg_ctl" stop -s -m immediate -D "$1" || true; }
+trap 'stop data15; stop data18; rm -rf "$dir"' EXIT
 apt-get download -qq postgresql-{,client-}15=15.20-0+deb12u1 2>/dev/null
 for package in *.deb; do dpkg -x "$package" root; done
 micromamba create -qy --always-copy -p "$dir/new" -c conda-forge postgresql=18.6 >/dev/null

@@ -61,7 +61,7 @@ fn run_printed_commands(flags: &str) {
     assert_eq!(notes.contains("This is a debug build"), cfg!(debug_assertions), "{notes}");
     assert!(notes.contains("The console is at http"), "{notes}");
     assert!(notes.contains("export TRIUNE_ENDPOINTS="), "{notes}");
-    assert_eq!(notes.lines().count(), 2 + usize::from(cfg!(debug_assertions)), "{notes}");
+    assert_eq!(notes.lines().count(), 3 + usize::from(cfg!(debug_assertions)), "{notes}");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");
         let output = shell.args(["90", "sh", "-c", line]).env("ETCDCTL_COMMAND_TIMEOUT", "60s").output().unwrap();

@@ -85,7 +85,8 @@ async fn users_have_their_permissions_and_changes_are_audited() {
     node.set_password("shop", "tea").await.unwrap();
     get(server, "/triune/keys", LOCAL, 401).await;
     get(server, "/triune/metrics", &login("shop:tea"), 200).await;
-    get(server, "/triune/api/status", &login("shop:tea"), 403).await;
+    get(server, "/triune/api/status", &login("shop:tea"), 200).await;
+    get(server, "/triune/api/sources", &login("shop:tea"), 403).await;
     node.remove_user("shop").await.unwrap();
     get(server, "/triune/metrics", &login("shop:tea"), 401).await;
 

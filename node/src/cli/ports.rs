@@ -1,13 +1,14 @@
 //! Finds a member's Kafka or Redis port through its etcd port, so that one address serves all commands.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use triune_kv::internal::api::PORT_HEADER;
+use triune_kv::internal::api::{PORT_HEADER, is_status_of};
 use triune_kv::pb::etcdserverpb::MemberListRequest;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_listener::HostPort;
+use triune_member::api::RequestError;
 
 use super::addresses::host_port;
 use super::client::{Target, rejected};
@@ -45,8 +46,16 @@ impl Endpoints {
 async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<HostPort> {
     let name = port.name();
     let mut client = ClusterClient::new(target.connect(endpoint).await?);
-    let response = client.member_list(MemberListRequest { linearizable: false }).await;
-    let response = response.map_err(|status| rejected(endpoint, &status))?;
+    let deadline = Instant::now() + TIMEOUT;
+    let response = loop {
+        match client.member_list(MemberListRequest { linearizable: false }).await {
+            // The first leader of a new cluster has not written the member table yet.
+            Err(status) if is_status_of(&status, RequestError::Unhealthy) && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            response => break response.map_err(|status| rejected(endpoint, &status))?,
+        }
+    };
     let mut ports = response.metadata().get_all(PORT_HEADER).iter().filter_map(|it| it.to_str().ok()?.split_once('='));
     let addr = ports.find(|(listed, _)| *listed == name).and_then(|(_, addr)| addr.parse::<HostPort>().ok());
     let addr = addr.with_context(|| format!("{endpoint} does not advertise one; check its --listeners"))?;
@@ -61,3 +70,4 @@ async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<
 
 /// A login waits for an election to end.
 const TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);

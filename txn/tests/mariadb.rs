@@ -273,7 +273,9 @@ async fn a_database_of_another_version_is_rejected() {
     for (version, advice) in [(2, "an earlier build"), (4, "a later version")] {
         server.sql(&format!("CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC RETURN {version}"));
         assert!(server.try_sql(MIGRATION).unwrap_err().contains(advice));
-        assert!(outbox.read(1, 1).await.unwrap_err().to_string().contains(&format!("it has version {version}")));
+        assert!(
+            outbox.read(1, 1).await.unwrap_err().to_string().contains(&format!("its schema has version {version}"))
+        );
     }
     server.sql("DROP FUNCTION triune.version; ALTER TABLE triune.rejected DROP seq");
     assert!(server.try_sql(MIGRATION).unwrap_err().contains("an earlier build"));

@@ -2,8 +2,9 @@
 //! Each call goes to a random member.
 //!
 //! 1. In the end all members hold the same records, and each is one that was written at its offset.
-//! 2. The start offset is at least what a deletion confirmed, and at most what deletions and retention allow.
-//! 3. From there on, a consumer finds the last value of every key, and no deleted key.
+//! 2. The start offset is at least what a deletion confirmed.
+//! 3. From the highest start that deletions and retention allow, a consumer finds the last value of every key, and no
+//!    deleted key. The real start can be higher: a batch expires by the records that compaction has left in it.
 //!
 //! A record's timestamp is its offset plus 1, and the cleaners' clock is the number of acknowledged records.
 
@@ -145,10 +146,10 @@ impl CleanupClients {
         all.dedup();
         let [(offsets, read)] = &all[..] else { return Err("cleanup: the members differ".into()) };
         let start_max = self.deleted.end.max(self.acknowledged as i64 - RETENTION_MS_MIN);
-        if !(self.deleted.start..=start_max).contains(&offsets.start) || offsets.end < self.acknowledged as i64 {
+        if offsets.start < self.deleted.start || offsets.end < self.acknowledged as i64 {
             return Err(format!("cleanup: the partition holds {offsets:?} of {} records", self.acknowledged));
         }
-        let expected = &self.written[offsets.start as usize..offsets.end as usize];
+        let expected = &self.written[offsets.start.min(start_max) as usize..offsets.end as usize];
         if read.iter().any(|record| !expected.contains(record)) || last_values(read) != last_values(expected) {
             return Err(format!("cleanup: {read:?} remains of {expected:?}"));
         }

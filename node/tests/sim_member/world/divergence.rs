@@ -59,8 +59,8 @@ impl Simulation {
         }
         member.plant_divergence(group);
         self.counters.hit(OF_DIVERGENCE[usize::from(view.role != Role::Leader)]);
-        // A snapshot that was requested earlier may still be taken from later rows.
-        let may_have_spread = self.nodes[node].jobs.iter().any(|job| matches!(job, Job::Snapshot(..)));
+        // A snapshot that was requested earlier may still be taken from later rows, or replace them.
+        let may_have_spread = self.nodes[node].jobs.iter().any(|job| matches!(job, Job::Snapshot(..) | Job::Load(_)));
         self.divergence = Some(Divergence { node, group, is_repaired: false, may_have_spread, reported: Vec::new() });
 
         let life = self.nodes[node].life;

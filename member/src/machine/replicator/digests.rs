@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | a majority of the voters has this replica's digest | confirmed | nothing |
 //! | a majority has one other digest | diverged | it stops serving and leading, and the host repairs it |
-//! | a voter differs, and no digest has a majority | disputed | it goes on, and is reported after [`DISPUTE_GRACE`] |
+//! | a voter differs, and no digest has a majority | disputed | it continues, and is reported after [`DISPUTE_GRACE`] |
 //!
 //! 1. Only samples of the same position are compared, so lag, restarts and snapshots cause no difference.
 //! 2. A sample counts only if its replica ID votes in the local configuration. After a forced recovery, an old replica
@@ -231,7 +231,7 @@ impl Replicator {
         turn.output(Output::Diverged(group));
     }
 
-    /// Transfers the leadership without a handover, in which the stores would go on serving.
+    /// Transfers the leadership without a handover, in which the stores would continue to serve.
     fn resign_diverged(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         if self.slots.get(&group).is_some_and(|slot| slot.role.leads()) {
             self.abandon_handover(turn, group);

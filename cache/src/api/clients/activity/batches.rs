@@ -164,7 +164,7 @@ impl Batches {
             return;
         }
         let is_denied = self.errors > 0 && conn.pending.denied.is_some();
-        // A denial belongs in the audit log, whoever caused it.
+        // Every denial belongs in the audit log, regardless of the client.
         if let Some(sink) = &mut self.sink
             && (is_load(conn) || is_denied)
         {

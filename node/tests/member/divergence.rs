@@ -109,6 +109,36 @@ fn a_busy_leader_that_diverges_gives_up_its_leadership_and_still_votes() {
 }
 
 #[test]
+fn a_diverged_leader_sends_no_snapshot() {
+    for protocol in PROTOCOLS {
+        let mut c = cluster(protocol);
+        let odd = c.a_follower();
+        let [good, behind] = [(odd + 1) % 3, (odd + 2) % 3];
+        restart_with(&mut c, odd, FIRST_GROUP, 7);
+        c.run_for(Nanos::from_secs(3));
+        assert_eq!(diverged(&c), [odd]);
+        c.stop(behind);
+        c.run_for(Nanos::from_secs(10));
+        for _ in 0..20 {
+            c.call(good, increment(FIRST_GROUP)).unwrap();
+        }
+        c.run_for(Nanos::from_secs(10));
+
+        // Only the diverged replica has the whole log now, and the other one needs a snapshot.
+        c.stop(good);
+        c.nodes[behind].disk.files.replace(StoreFile::First, Files::default());
+        let installs = c.nodes[behind].installs;
+        c.start(behind);
+        c.run_for(Nanos::from_secs(20));
+        assert_eq!(c.nodes[behind].installs, installs, "{protocol:?}");
+
+        c.start(good);
+        c.run_for(Nanos::from_secs(30));
+        assert_eq!(read(&mut c, behind, FIRST_GROUP), Ok(40), "{protocol:?}");
+    }
+}
+
+#[test]
 fn a_replica_that_always_lags_is_compared_too() {
     let mut c = cluster(ProtocolKind::Raft);
     let leader = c.leader().unwrap();

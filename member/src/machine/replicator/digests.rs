@@ -14,7 +14,7 @@
 //! 2. A sample counts only if its replica ID votes in the local configuration. After a forced recovery, an old replica
 //!    can have other entries at the same positions. The new history has new IDs.
 //! 3. A single voter never outvotes another replica.
-//! 4. A group stays diverged until the member restarts. Its replica still votes, but takes no more samples.
+//! 4. A group stays diverged until the member restarts. Its replica still votes, but sends no snapshot.
 //! 5. The stores keep their digests up to date, so a sample reads no data. A group takes at most three in a second.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -605,7 +605,15 @@ impl Replicator {
 
     /// Passes a snapshot operation on to the state machine. The reads of a data group's snapshot are paced first.
     fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, group: GroupId, op: SnapshotOp) {
+        let has_diverged = self.digests.diverged.contains(&group);
         match op {
+            // A diverged replica can win an election. Its snapshot would give its state a majority.
+            SnapshotOp::Take { .. } if has_diverged => {
+                return turn.push_replica(group, ToReplica::Snapshot(SnapshotEvent::Taken(None)));
+            }
+            SnapshotOp::Read { req, offset, .. } if has_diverged => {
+                return turn.push_replica(group, ToReplica::Snapshot(SnapshotEvent::Chunk { req, offset, data: None }));
+            }
             SnapshotOp::Read { position, .. } => {
                 self.retention.on_catch_up(group, position.index);
                 if is_data_group(group) {

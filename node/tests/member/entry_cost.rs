@@ -22,6 +22,8 @@ pub(super) struct Work {
 }
 
 const PUTS: u64 = 200;
+/// The allocations for sending and receiving the digests once. That happens each second, and the puts take less.
+const DIGEST_ALLOCATIONS: u64 = 7;
 
 /// Sends one put after the other to the leader.
 fn send_puts(cluster: &mut Cluster) {
@@ -41,11 +43,11 @@ fn a_put_takes_few_turns_and_allocations() {
     send_puts(&mut cluster);
 
     // Timers and flushes add a little. One more turn or allocation for each put does not fit.
-    let is_within = |total: u64, per_put: u64| total <= per_put * PUTS + PUTS * 3 / 4;
+    let is_within = |total: u64, per_put: u64| total <= per_put * PUTS + PUTS / 2;
     let leader = cluster.nodes[cluster.leader().unwrap()].work;
-    assert!(is_within(leader.turns, 4) && is_within(leader.allocations, 16), "{leader:?}");
+    assert!(is_within(leader.turns, 4) && is_within(leader.allocations - DIGEST_ALLOCATIONS, 16), "{leader:?}");
     let follower = cluster.nodes[cluster.a_follower()].work;
-    assert!(is_within(follower.turns, 3) && is_within(follower.allocations, 7), "{follower:?}");
+    assert!(is_within(follower.turns, 3) && is_within(follower.allocations - DIGEST_ALLOCATIONS, 7), "{follower:?}");
 }
 
 #[test]

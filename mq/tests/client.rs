@@ -691,9 +691,7 @@ async fn a_held_job_keeps_its_lock_unless_renewals_are_forbidden() {
     cluster.stop().await;
 }
 
-#[tokio::test]
-async fn a_member_without_a_replica_uses_the_others() {
-    let mut cluster = start(4).await;
+async fn add_data_group(cluster: &LocalCluster<Member>) {
     let admin = cluster.member_client(0).clone();
     until(async || {
         let _is_retried = admin.execute(Call::AddDataGroups { total: 1 }).await;
@@ -701,6 +699,31 @@ async fn a_member_without_a_replica_uses_the_others() {
         layout.is_ok_and(|layout| layout.data_count == 1)
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_first_rejection_waits_until_its_data_group_knows_the_dead_letter_topic() {
+    let cluster = start(3).await;
+    add_data_group(&cluster).await;
+    let topic = topic_at(&cluster, 0);
+    send_all(&topic, 0..2).await;
+    for group in ["a", "b", "c", "d", "e"] {
+        let mut workers = Vec::new();
+        let mut jobs = Vec::new();
+        for index in 0..2 {
+            let mut worker = topic_at(&cluster, index).worker(group).await.unwrap();
+            jobs.push(next_job(&mut worker).await);
+            workers.push(worker);
+        }
+        futures_util::future::try_join_all(jobs.into_iter().map(|job| job.reject())).await.unwrap();
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_member_without_a_replica_uses_the_others() {
+    let mut cluster = start(4).await;
+    add_data_group(&cluster).await;
     let topologies = Vec::from_iter((0..4).map(|index| cluster.member_client(index).topology()));
     until(async || topologies.iter().filter(|it| it.borrow().hosts(FIRST_DATA_GROUP)).count() == 3).await;
     let outsider = topologies.iter().position(|it| !it.borrow().hosts(FIRST_DATA_GROUP)).unwrap();

@@ -296,6 +296,12 @@ impl Settings {
         self.get(Setting::CleanupPolicy) & COMPACT != 0
     }
 
+    /// Whether the topic accepts dead letters. Compaction would remove letters, and reject those without a key. So could
+    /// the target of a delay topic.
+    pub(crate) fn takes_dead_letters(&self) -> bool {
+        self.get(Setting::TakesDeadLetters) != 0 && !self.compacts() && self.delay_target().is_none()
+    }
+
     pub(crate) fn deletes(&self) -> bool {
         self.get(Setting::CleanupPolicy) & DELETE != 0
     }

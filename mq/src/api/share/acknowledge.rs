@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use triune_member::api::{Consistency, RequestError};
+use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
@@ -289,14 +289,6 @@ impl ShareHandler {
         let count = ack_op.acknowledgements.len();
         let group_id = ack_op.group_id.clone();
         let topic = ack_op.rules.dead_letter_topic.clone();
-        // The queue returns INVALID_CONFIG if the dead-letter topic cannot accept a record.
-        let explain = |code| {
-            if code != ErrorCode::INVALID_CONFIG {
-                return Rejection::from(code);
-            }
-            tracing::warn!(group = group_id, topic, "{UNUSABLE}");
-            Rejection::new(code, format!("{topic}: {UNUSABLE}"))
-        };
 
         // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
         let fallback = (!ack_op.rules.copies_records).then(|| ack_op.clone());
@@ -314,10 +306,34 @@ impl ShareHandler {
             }
         }
         match outcome {
-            Ok(ShareReply::Acknowledged(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
+            Ok(ShareReply::Acknowledged(rests)) => {
+                let mut results = Vec::with_capacity(count);
+                for rest in rests {
+                    results.push(match rest {
+                        Err(ErrorCode::INVALID_CONFIG) => Err(self.explain_unusable(group, &group_id, &topic).await),
+                        rest => rest.map_err(Rejection::from),
+                    });
+                }
+                results
+            }
             Ok(other) => vec![Err(super::code_in(&other).into()); count],
             Err(error) => all_rejected(count, &error, Kind::Produce),
         }
+    }
+
+    /// Returns the error for a record that the dead-letter `topic` has not accepted in `group`.
+    async fn explain_unusable(&self, group: GroupId, group_id: &str, topic: &str) -> Rejection {
+        // A typed worker's topic is created when its first job fails, and a data group learns of it later than group 0.
+        if group != FIRST_GROUP && embedded::is_caller() && self.takes_dead_letters(topic).await {
+            return ErrorCode::UNKNOWN_TOPIC_OR_PARTITION.into();
+        }
+        tracing::warn!(group = group_id, topic, "{UNUSABLE}");
+        Rejection::new(ErrorCode::INVALID_CONFIG, format!("{topic}: {UNUSABLE}"))
+    }
+
+    async fn takes_dead_letters(&self, topic: &str) -> bool {
+        let found = self.router.read_local(requests::describe_topics(vec![topic.into()])).await;
+        found.is_ok_and(|found| matches!(found.first(), Some(Ok(it)) if it.settings.takes_dead_letters()))
     }
 }
 

@@ -15,7 +15,7 @@ use super::settings::Rules;
 use super::state::LocalPartition;
 use super::window::{Span, State, Window};
 use crate::wire::{AcquiredRecords, ErrorCode};
-use crate::{Batch, Compression, Queue, QueueError, RawRecord, Setting};
+use crate::{Batch, Compression, Queue, QueueError, RawRecord};
 
 /// The state of one partition while its acknowledgements are applied.
 struct Acknowledger<'a> {
@@ -29,8 +29,17 @@ struct Acknowledger<'a> {
     is_rejected: bool,
     /// The records that have failed permanently in this entry.
     failed: Tally,
+    /// Those of them whose dead letter should have a copy, and has none.
+    uncopied: Tally,
     /// How many more dead letters the entry may append.
     letters_left: &'a mut usize,
+}
+
+/// What a dead letter has besides its headers.
+#[derive(PartialEq)]
+enum Content {
+    Copy,
+    Nothing,
 }
 
 /// Records of one partition, for a line in the log.
@@ -59,9 +68,7 @@ impl Queue {
     /// Returns the number of partitions of the dead-letter topic, if it exists and accepts dead letters.
     pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
         let topic = self.topic(&rules.dead_letter_topic)?;
-        // Compaction would remove letters, and reject those without a key. So could the target of a delay topic.
-        let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
-        (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
+        topic.settings.takes_dead_letters().then_some(topic.partitions)
     }
 
     fn acknowledge_partition(
@@ -82,6 +89,7 @@ impl Queue {
             rest: Remainder::default(),
             is_rejected: false,
             failed: Tally::default(),
+            uncopied: Tally::default(),
             letters_left,
         };
         if partition_acks.acks.is_empty() {
@@ -98,6 +106,8 @@ impl Queue {
             acknowledger.failed.log(&op.group_id, &acknowledger.place, DISCARDED);
         } else {
             acknowledger.failed.log(&op.group_id, &acknowledger.place, MOVED);
+            acknowledger.window.discarded += acknowledger.uncopied.count;
+            acknowledger.uncopied.log(&op.group_id, &acknowledger.place, UNCOPIED);
         }
         self.shares.put_window(&op.group_id, acknowledger.place.name, acknowledger.window);
         if acknowledger.is_rejected { Err(ErrorCode::INVALID_CONFIG) } else { Ok(acknowledger.rest) }
@@ -155,7 +165,7 @@ impl Queue {
         index: i32,
         letter: RawRecord,
         copy: Option<&Bytes>,
-    ) -> Result<(), QueueError> {
+    ) -> Result<Content, QueueError> {
         let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
         // The state machine must not decompress, and a proper copy is never compressed.
         let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
@@ -163,10 +173,11 @@ impl Queue {
             headers.extend(letter.headers.iter().cloned());
             match self.forward(topic, index, Batch::build(&[RawRecord { key, value, headers, ..letter }], None)) {
                 Err(QueueError::RecordTooLarge) => {}
-                outcome => return outcome,
+                outcome => return outcome.map(|()| Content::Copy),
             }
         }
-        self.forward(topic, index, Batch::build(&[letter], None))
+        self.forward(topic, index, Batch::build(&[letter], None))?;
+        Ok(Content::Nothing)
     }
 }
 
@@ -248,7 +259,10 @@ impl Acknowledger<'_> {
                 let letter = self.letter(offset, span, cause, queue.wall_time_ms(self.now_ms));
                 let own_index = self.place.name.index;
                 let posted = queue.append_dead_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
-                if posted.is_ok() {
+                if let Ok(content) = posted {
+                    if rules.copies_records && content == Content::Nothing {
+                        self.uncopied.add(offset, 1);
+                    }
                     self.failed.add(offset, 1);
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
@@ -314,4 +328,5 @@ const REJECTED: &str = "Offset rejected by client.";
 const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";
 const DISCARDED: &str = "discarded records that failed; to keep such records, give the share group a dead-letter topic";
 const MOVED: &str = "moved records that failed to the share group's dead-letter topic";
+const UNCOPIED: &str = "the dead letters of these records have no copy, because the records are too large or deleted";
 const DELETED: &str = "records were deleted before the share group had processed them; check the topic's retention";

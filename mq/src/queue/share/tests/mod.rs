@@ -387,6 +387,8 @@ fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
     all.set("dead", &[(Setting::TakesDeadLetters, "true"), (Setting::MaxMessageBytes, "400")]);
     all.ack("a", &[]).unwrap();
     assert!(all.letters().iter().map(|it| (header(it, "offset"), &it.key)).eq([("0", &None)]));
+    // A redrive cannot bring back a record without a copy.
+    assert_eq!(all.queues[0].shares.windows["g"].values().map(|it| it.discarded).sum::<u64>(), 1);
 }
 
 #[test]

@@ -21,6 +21,8 @@ use crate::{Disk, DiskError};
 pub const LOCK: &str = "LOCK";
 /// The marker file of a directory that `triune dev` created and may empty.
 pub const DEV_MARKER: &str = "CREATED-BY-DEV";
+/// How far a standby has replayed its archive. The file stays after a promotion.
+pub const STANDBY: &str = "standby";
 /// The file that stores the [`Identity`](crate::Identity).
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
@@ -56,7 +58,7 @@ pub fn group_successor(id: u32) -> String {
     format!("{GROUPS}/{id}/state.new")
 }
 
-/// Sets all data aside, so that the member can rejoin with a new disk id: everything but `LOCK`, [`DEV_MARKER`] and
+/// Sets all data aside, so that the member can rejoin with a new disk id: everything but `LOCK`, [`DEV_MARKER`], [`STANDBY`] and
 /// what was retired before goes into `retired-<disk id>/`. `identity` moves first, so an interruption never leaves an
 /// identity without its log. Close all files before the call, and call again after an interruption.
 ///
@@ -68,7 +70,7 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
     disk.sync_dir("")?;
 
     let mut names = disk.list("")?;
-    names.retain(|name| name != LOCK && name != DEV_MARKER && !name.starts_with(RETIRED));
+    names.retain(|name| ![LOCK, DEV_MARKER, STANDBY].contains(&name.as_str()) && !name.starts_with(RETIRED));
     names.sort_by_key(|name| name != IDENTITY);
     for name in &names {
         disk.rename(name, &format!("{target}/{name}"))?;

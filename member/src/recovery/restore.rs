@@ -196,7 +196,7 @@ pub fn restore(
     if has_data(&*disk)? {
         return Err(RestoreError::NotEmpty);
     }
-    if disk.list("")?.iter().any(|name| name == STANDBY_FILE) {
+    if disk.list("")?.iter().any(|name| name == layout::STANDBY) {
         return Err(RestoreError::Standby);
     }
     let attempt = || -> Result<(), RestoreError> {
@@ -329,13 +329,12 @@ fn read_marker(disk: &dyn Disk) -> Result<Option<String>, DiskError> {
 /// Removes the imported data. The marker stays, so that the directory cannot start as an empty cluster.
 fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
     // This invalidates the rows of a standby, so it comes first.
-    remove_if_present(disk, STANDBY_FILE)?;
+    remove_if_present(disk, layout::STANDBY)?;
     disk.remove_dir_all(SPOOL)?;
     disk.remove_dir_all(layout::GROUPS)?;
     disk.remove_dir_all(layout::MQ)
 }
 
-pub(super) const STANDBY_FILE: &str = "standby";
 pub(super) const SPOOL: &str = "spool";
 const PROMOTED_LABEL: &str = " promoted";
 const DATA_LABEL: &str = " data ";

@@ -24,7 +24,7 @@ use triune_member::recovery::archive::{ArchiveError, WallTime};
 use triune_member::recovery::standby::{
     Standby, StandbyEnd, StandbyError, StandbyHooks, StandbySettings, StandbyStatus,
 };
-use triune_storage::Disk;
+use triune_storage::{Disk, DiskError};
 
 use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX, Plan, assemble, network};
 use super::open_files::OpenFiles;
@@ -35,13 +35,21 @@ use crate::config::{Api, ArchiveUrl, Listener, Resolved};
 
 type StatusReader = Arc<dyn Fn() -> StandbyStatus + Send + Sync>;
 
-/// Waits until a standby is promoted. Returns immediately for any other member.
+/// Waits until a standby is promoted. Returns immediately if it has been, and without `--standby`.
 pub(super) async fn follow_until_promoted(plan: &Plan, stop: &watch::Receiver<bool>) -> Result<(), End> {
     let config = &plan.config;
     let Some(url) = &config.standby.url else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(lock(&config.node.data_dir, stop).await?);
-    if !Standby::is_needed(&*disk).map_err(|error| End::Poisoned(error.to_string()))? {
-        return Ok(());
+    let poisoned = |error: DiskError| End::Poisoned(error.to_string());
+    if !Standby::is_needed(&*disk).map_err(poisoned)? {
+        if Standby::has_followed(&*disk).map_err(poisoned)? {
+            return Ok(());
+        }
+        return Err(End::rejected(anyhow::anyhow!(
+            "--standby needs an empty data directory, and {} has the data of a member that never was a standby; \
+             remove the flag, or choose another directory",
+            config.node.data_dir.display()
+        )));
     }
     let certificates = settings::listeners(config).map_err(End::rejected)?.certificates;
     let standby = Arc::new(open(plan, url, Arc::clone(&disk)).map_err(failed)?);

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use prost::Message;
-use triune_storage::{Disk, DiskError, Identity, ListedMember, OpenMode};
+use triune_storage::{Disk, DiskError, Identity, ListedMember, OpenMode, layout};
 use triune_transport::ClusterId;
 
 use super::error::StandbyError;
 use crate::format::restore::Rewind;
 use crate::recovery::archive::Manifest;
-use crate::recovery::restore::{self, Origin, SPOOL, STANDBY_FILE};
+use crate::recovery::restore::{self, Origin, SPOOL};
 use crate::state_files::StateFiles;
 use crate::store::list::StoreList;
 use crate::system::bootstrap::cluster_id;
@@ -53,7 +53,7 @@ pub(crate) struct Founding {
 impl Position {
     /// Returns `None` if the file is missing, empty or corrupt.
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, DiskError> {
-        let file = match disk.open(STANDBY_FILE, OpenMode::Read) {
+        let file = match disk.open(layout::STANDBY, OpenMode::Read) {
             Err(DiskError::NotFound { .. }) => return Ok(None),
             result => result?,
         };
@@ -68,7 +68,7 @@ impl Position {
         file.set_len(0)?;
         file.write_at(0, &self.encode_to_vec())?;
         file.sync()?;
-        disk.rename(NEW_FILE, STANDBY_FILE)?;
+        disk.rename(NEW_FILE, layout::STANDBY)?;
         disk.sync_dir("")
     }
 

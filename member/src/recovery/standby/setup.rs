@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use triune_storage::bucket::ObjectStore;
-use triune_storage::{Disk, DiskError, Identity};
+use triune_storage::{Disk, DiskError, Identity, layout};
 use triune_transport::ClusterId;
 
 use super::error::StandbyError;
@@ -93,6 +93,14 @@ impl Standby {
     /// If the disk fails.
     pub fn is_needed(disk: &dyn Disk) -> Result<bool, DiskError> {
         Ok(!restore::has_data(disk)?)
+    }
+
+    /// Whether the directory has ever replayed an archive as a standby.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn has_followed(disk: &dyn Disk) -> Result<bool, DiskError> {
+        Ok(disk.list("")?.iter().any(|name| name == layout::STANDBY))
     }
 
     /// Opens a locked directory for which [`Self::is_needed`] holds. An empty one gets a disk ID.

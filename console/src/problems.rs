@@ -19,6 +19,7 @@ use crate::archive::{Archive, StandbyMember};
 use crate::fault_tolerance::FaultTolerance;
 use crate::groups::{Group, Groups};
 use crate::report::{Problem, Restart};
+use crate::settings::UnusableFile;
 use crate::text::{count, duration, size, utc};
 use crate::trends::Trends;
 
@@ -61,11 +62,10 @@ pub(crate) struct Local<'a> {
 }
 
 /// What a start of the member would find in its files now.
-#[derive(Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StartCheck {
     pub(crate) certificate_error: Option<String>,
-    /// For each file that cannot be read, its flag and the reason.
-    pub(crate) unreadable: Vec<(String, String)>,
+    pub(crate) unusable: Vec<UnusableFile>,
 }
 
 /// Lists the problems of the member `name`. `status` is `None` if the member does not respond, and `groups` in a
@@ -276,16 +276,21 @@ fn of_certificate(setting: &str, validity: Validity, now_s: u64, problems: &mut 
     }
 }
 
-/// Lists the reasons why the member `name` would not start again.
-pub(crate) fn of_start(name: &str, check: &StartCheck) -> Vec<Problem> {
+/// Lists the reasons why the member `name` would not start again. `check` is `None` if reading the files hangs.
+pub(crate) fn of_start(name: &str, check: Option<&StartCheck>) -> Vec<Problem> {
     let mut problems = Problems::of(name);
+    let Some(check) = check else {
+        let advice = "Do not restart the member. Check the file system of its certificates and configuration.";
+        problems.no_restart(Alert::FileUnreadable, "Reading the files for a start hangs", advice);
+        return problems.list;
+    };
     if let Some(error) = &check.certificate_error {
         let advice = format!("Do not restart the member until you have replaced them. Reason: {error}");
         problems.no_restart(Alert::CertificateUnusable, "The TLS files cannot be used", &advice);
     }
-    for (flag, error) in &check.unreadable {
-        let advice = format!("Do not restart the member until you have restored the file. Reason: {error}");
-        problems.no_restart(Alert::FileUnreadable, &format!("The file of {flag} cannot be read"), &advice);
+    for UnusableFile { flag, reason } in &check.unusable {
+        let advice = format!("Do not restart the member until you have corrected the file. Reason: {reason}");
+        problems.no_restart(Alert::FileUnreadable, &format!("The file of {flag} cannot be used"), &advice);
     }
     problems.list
 }
@@ -446,6 +451,12 @@ fn of_standby(name: &str, member: &StandbyMember) -> Option<Problem> {
 pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
     let advice = "Check its process and the network, or replace the member.";
     no_restart(name, Alert::MemberDown, &format!("{peer} is unreachable"), advice)
+}
+
+/// Without the table of groups, nobody knows whether each can spare a voter.
+pub(crate) fn groups_unknown(name: &str) -> Problem {
+    let advice = "Check again. If this lasts, check the member's log.";
+    no_restart(name, Alert::GroupDegraded, "The state of the data groups is unknown", advice)
 }
 
 pub(crate) fn behind(name: &str) -> Problem {

@@ -25,15 +25,15 @@ use triune_mq::internal::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
-use crate::blocking::blocking;
 use crate::commits::{CommitStats, committed_by_clients};
 use crate::fault_tolerance::FaultTolerance;
 use crate::groups::Groups;
 use crate::history::{History, Meter, Reading};
 use crate::problems::{self, Local, StartCheck};
 use crate::report::{COMMIT, Event, LOG, Problem, Report, Restart, Role, SAMPLE_INTERVAL};
-use crate::settings::Configuration;
+use crate::settings::{Configuration, SharedSettings};
 use crate::sources::SourceHistory;
+use crate::start_checker::StartChecker;
 use crate::trends::{Sample, Trends};
 
 #[derive(Debug)]
@@ -46,9 +46,8 @@ pub(crate) struct Recorder {
     commits: Arc<dyn CommitStats>,
     logins: Logins,
     certificates: Arc<Certificates>,
-    configuration: Configuration,
-    /// Held while the files are read, so that a file system that hangs blocks only one thread.
-    start_check_turn: Arc<tokio::sync::Mutex<()>>,
+    settings: SharedSettings,
+    start_checker: StartChecker,
     /// The problems at the last sample.
     pub(crate) sampled_problems: Mutex<Vec<Problem>>,
     trends: Mutex<Trends>,
@@ -90,8 +89,8 @@ impl Recorder {
             commits,
             logins: listeners.logins().clone(),
             certificates: Arc::clone(listeners.certificates()),
-            configuration,
-            start_check_turn: Arc::default(),
+            start_checker: StartChecker::new(Arc::clone(listeners.certificates()), configuration.files),
+            settings: configuration.shared,
             sampled_problems: Mutex::default(),
             trends: Mutex::default(),
             started_at: Instant::now(),
@@ -115,7 +114,7 @@ impl Recorder {
             self.read_timers(started.elapsed());
 
             let (status, groups, start) =
-                join3(self.member_client.status(), self.placed_groups(), self.check_start()).await;
+                join3(self.member_client.status(), self.placed_groups(), self.start_checker.check()).await;
             if let Some((_, status)) = &status {
                 self.cluster_name.lock().clone_from(&status.cluster_name);
                 self.trends.lock().add(Sample {
@@ -125,7 +124,7 @@ impl Recorder {
                     log_syncs: self.disk.wal_sync_timer.read(),
                 });
             }
-            let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref(), &start);
+            let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref(), start.as_ref());
             self.sampled_problems.lock().clone_from(&problems);
             let now = Observation::new(&self.member_client.topology().borrow(), problems);
             for text in now.changes_since(&facts) {
@@ -157,7 +156,7 @@ impl Recorder {
         // without their results, before the poll times out after a second.
         let calls =
             join3(self.member_client.status(), self.member_client.execute(calls::groups()), self.placed_groups());
-        let (responses, start) = join(tokio::time::timeout(RESPONSE_TIMEOUT, calls), self.check_start()).await;
+        let (responses, start) = join(tokio::time::timeout(RESPONSE_TIMEOUT, calls), self.start_checker.check()).await;
         let (status, hosted, groups) = match responses {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
@@ -186,8 +185,8 @@ impl Recorder {
                 .reduce(u64::saturating_add),
             archive: self.archive(),
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
-            problems: self.problems(status.as_deref(), groups.as_ref(), &start),
-            settings: self.configuration.shared.clone(),
+            problems: self.problems(status.as_deref(), groups.as_ref(), start.as_ref()),
+            settings: self.settings.clone(),
             events: self.events.lock().clone(),
             series: self.history.lock().series(),
             commits: self.commits.counts(),
@@ -232,27 +231,7 @@ impl Recorder {
         self.member_client.clock.now().wall_time_ms()
     }
 
-    /// Reads the files now, because a script may ask for the status right after it has replaced them. Finds nothing if
-    /// that takes too long, which is more likely a busy machine than a missing file.
-    async fn check_start(&self) -> StartCheck {
-        let certificates = Arc::clone(&self.certificates);
-        let files = self.configuration.files.clone();
-        let check = async {
-            let turn = Arc::clone(&self.start_check_turn).lock_owned().await;
-            blocking(move || {
-                let _turn = turn;
-                let unreadable = files.into_iter().filter_map(|(flag, path)| {
-                    let error = std::fs::File::open(&path).err()?;
-                    Some((flag, format!("{}: {error}", path.display())))
-                });
-                StartCheck { certificate_error: certificates.error_of_files(), unreadable: unreadable.collect() }
-            })
-            .await
-        };
-        tokio::time::timeout(RESPONSE_TIMEOUT, check).await.unwrap_or_default()
-    }
-
-    fn problems(&self, status: Option<&Status>, groups: Option<&Groups>, start: &StartCheck) -> Vec<Problem> {
+    fn problems(&self, status: Option<&Status>, groups: Option<&Groups>, start: Option<&StartCheck>) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
         if let Some(status) = status {
             usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes);
@@ -270,6 +249,9 @@ impl Recorder {
         let is_catching_up = self.member_client.lagging_group().is_some() || !topology.not_following.is_empty();
         if is_catching_up && !is_explained {
             problems.push(problems::behind(&self.name));
+        }
+        if groups.is_none() && topology.placement.has_data_groups() && !is_explained {
+            problems.push(problems::groups_unknown(&self.name));
         }
         problems.extend(self.problems_of_peers(&topology));
         problems.extend(problems::of_start(&self.name, start));

@@ -3,17 +3,33 @@
 //! A setting that one member lacks has no effect until that member leads or serves a request, which can be months later.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::fmt::Debug;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 /// What the console needs to know about its member's configuration.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Configuration {
     /// The settings that all members should share, by their flags.
     pub shared: SharedSettings,
-    /// The files that the member reads when it starts, other than its certificates, each with its flag.
-    pub files: Vec<(String, PathBuf)>,
+    /// The files that the member reads when it starts, other than its certificates.
+    pub files: Arc<dyn StartFiles>,
+}
+
+/// The files that a member needs to start.
+pub trait StartFiles: Debug + Send + Sync {
+    /// Reads them, and returns those that a start would reject. It blocks.
+    fn unusable(&self) -> Vec<UnusableFile>;
+}
+
+/// A file that would keep the member from starting.
+#[derive(Clone, Debug)]
+pub struct UnusableFile {
+    /// The flag that names it, as in `--config`.
+    pub flag: &'static str,
+    /// The role `monitor` can see it, so it must have no secret.
+    pub reason: String,
 }
 
 /// One member's shared settings, by their flags.

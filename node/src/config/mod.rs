@@ -20,6 +20,7 @@ mod resolve;
 mod sections;
 mod shared;
 mod sources;
+mod start_files;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "cli")]

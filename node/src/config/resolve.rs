@@ -24,6 +24,7 @@ use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::memory;
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
+use super::shared::normal_form;
 use super::sources::{self, SourceHistory, SourceUrls};
 use crate::stores;
 
@@ -446,7 +447,10 @@ impl Texts<'_> {
             ("auth.jwt_key", &["auth.jwt_method"]),
             ("oidc.issuer", &["oidc.subject_claim", "oidc.allow_root", "oidc.grace_period"]),
         ];
-        let is_changed = |path: &&'static str| self.layers.find(path).is_some_and(|it| it.text != known(path).default);
+        let is_changed = |path: &&'static str| {
+            let key = known(path);
+            normal_form(key, &self.text(path)) != normal_form(key, self.default_text(path))
+        };
         let is_missing = |path| self.text(path).is_empty() && self.layers.find(path).is_none();
         for (required, paths) in FEATURES.into_iter().filter(|(required, _)| is_missing(required)) {
             if let Some((key, origin)) = self.layers.first_of(paths.iter().copied().filter(is_changed)) {
@@ -516,9 +520,12 @@ impl Texts<'_> {
     }
 
     fn text(&self, path: &str) -> String {
-        let written = self.layers.find(path).map(|written| written.text.as_str());
+        self.layers.find(path).map_or(self.default_text(path), |written| &written.text).to_owned()
+    }
+
+    fn default_text(&self, path: &str) -> &str {
         let computed = self.defaults.iter().find(|(key, _)| *key == path).map(|(_, text)| text.as_str());
-        written.or(computed).or(keys::find(path).map(|key| key.default)).unwrap_or_default().to_owned()
+        computed.or(keys::find(path).map(|key| key.default)).unwrap_or_default()
     }
 }
 

@@ -1,21 +1,21 @@
-//! What `triune status` learns of a member's configuration: the values to compare with those of the other members, and
-//! the files that its next start needs.
+//! What `triune status` learns of a member's configuration: the values to compare with those of the other members.
 //!
 //! A value has a normal form, so that two spellings of it are equal. It has no secret and no path.
 
-use std::path::PathBuf;
+use std::sync::Arc;
 
-use triune_console::{Configuration, SharedSetting};
+use triune_console::{Configuration, SharedSetting, SharedSettings};
 use triune_member::limits::memory::SETTING as MEMORY_BUDGET;
 use triune_member::settings::{Key, duration, size};
 use triune_storage::bucket::BucketUrl;
 
 use super::origin::Origin;
 use super::resolve::{Resolved, Setting};
+use super::start_files::Files;
 use super::{keys, memory, sources};
 
 pub(crate) fn for_console(config: &Resolved) -> Configuration {
-    let mut configuration = Configuration { files: files(config), ..Configuration::default() };
+    let mut configuration = Configuration { shared: SharedSettings::new(), files: Arc::new(Files::of(config)) };
     for Setting { key: path, value, origin } in config.settings() {
         let Some(key) = keys::find(path) else { continue };
         let value = if *path == sources::KEY.path {
@@ -33,25 +33,7 @@ pub(crate) fn for_console(config: &Resolved) -> Configuration {
     configuration
 }
 
-/// Lists the files that each start reads. The certificates have a check of their own.
-fn files(config: &Resolved) -> Vec<(String, PathBuf)> {
-    let config_file = config.settings().iter().find_map(|setting| match &setting.origin {
-        // A program may have read its file from anywhere, and need not read it again.
-        Origin::File(path) if !config.is_embedded => Some(path.clone()),
-        _ => None,
-    });
-    let files = [
-        ("--config", config_file),
-        ("--root-password-file", config.auth.root_password_file.clone()),
-        ("--auth-jwt-key", config.auth.jwt_key.clone()),
-        ("--oidc-ca", config.oidc.ca.clone()),
-        ("--oidc-bearer-file", config.oidc.bearer_file.clone()),
-    ];
-    // Whatever starts the member provides a pipe again, and opening it now could block.
-    files.into_iter().filter_map(|(flag, path)| Some((flag.to_owned(), path.filter(|it| it.is_file())?))).collect()
-}
-
-fn normal_form(key: &Key, text: &str) -> String {
+pub(super) fn normal_form(key: &Key, text: &str) -> String {
     let normal = match key.value_name {
         _ if text.is_empty() => None,
         "FILE" => Some("set".to_owned()),

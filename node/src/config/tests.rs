@@ -225,7 +225,9 @@ fn a_setting_of_a_feature_that_is_off_is_rejected() {
     ] {
         rejected(&[(key, value)], key, &format!("has no effect without {feature}"));
     }
-    start(&[("archive.allow_standby", "false")]).expect("a default changes nothing");
+    for default in [("archive.allow_standby", "false"), ("archive.retention", "168h"), ("source.retention", "24h")] {
+        start(&[default]).expect("a default changes nothing");
+    }
 }
 
 #[test]

@@ -68,5 +68,45 @@ fn a_missing_file_makes_a_restart_unsafe() {
 
     fs::remove_file(&file).unwrap();
     let text = await_check(&cluster, &login, RESTART_UNSAFE);
-    assert!(text.contains("The file of --root-password-file cannot be read"), "{text}");
+    assert!(text.contains("The file of --root-password-file cannot be used"), "{text}");
+}
+
+#[test]
+fn an_invalid_edit_of_the_configuration_file_makes_a_restart_unsafe() {
+    let mut cluster = Cluster::prepare_sized(SERVER, 1);
+    let file = cluster.dir().join("triune.toml");
+    fs::write(&file, "[mq]\ntransaction_timeout_max = '3m'\n").unwrap();
+    cluster.env(0, "TRIUNE_CONFIG", &file);
+    cluster.bootstrap();
+    await_check(&cluster, &[], 0);
+
+    for (edit, reason) in [
+        ("[mq]\ntransaction_timeout_max = 'long'\n", "expected a duration"),
+        ("[mq]\nretentoin = '4d'\n", "did you mean"),
+    ] {
+        fs::write(&file, edit).unwrap();
+        let text = await_check(&cluster, &[], RESTART_UNSAFE);
+        assert!(text.contains("The file of --config cannot be used") && text.contains(reason), "{text}");
+        fs::write(&file, "[mq]\ntransaction_timeout_max = '4m'\n").unwrap();
+        await_check(&cluster, &[], 0);
+    }
+
+    // Opening a pipe blocks, as reading from a file system that hangs does.
+    fs::remove_file(&file).unwrap();
+    assert!(Command::new("mkfifo").arg(&file).status().unwrap().success());
+    let text = await_check(&cluster, &[], RESTART_UNSAFE);
+    assert!(text.contains("Reading the files for a start hangs"), "{text}");
+}
+
+#[test]
+fn standby_is_rejected_for_the_directory_of_an_ordinary_member() {
+    let mut cluster = Cluster::prepare_sized(SERVER, 1);
+    cluster.bootstrap();
+    cluster.kill(0);
+    let archive = cluster.dir().join("archive");
+    fs::create_dir(&archive).unwrap();
+    cluster.env(0, "TRIUNE_STANDBY", &archive);
+    cluster.launch(0);
+    assert_eq!(until("it exits", || cluster.exited(0)).code(), Some(1));
+    assert!(cluster.log_text(0).contains("never was a standby"), "{}", cluster.log_tail(0));
 }

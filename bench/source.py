@@ -367,7 +367,7 @@ def groups():
         triune(cluster, "topic", "create", "orders", "--partitions=1", f"--brokers={cluster.addresses('kafka')[0]}")
         cluster.add_data_groups(2)
         for tag, group in zip(["{1}", "{2}"], cluster.data_group_ids):
-            cluster.admin("slots", "move", tag, f"--to={group}")
+            cluster.move_slots(tag, group)
         client = socket.create_connection((HOST, cluster.ports[cluster.leader()]["redis"]))
         for _, name in in_turn(rows, RUNS):
             tags = "000" if name == "one group" else "012"

@@ -272,7 +272,9 @@ fn problems_of(own_name: &str, members: &[Member], responses: &[PolledReport]) -
     let shared = Vec::from_iter(current().map(|(member, response)| (member.name.as_str(), &response.report.settings)));
     let differing = problems::of_settings(own_name, &settings::differences(&shared));
 
-    let mut merged = merge_problems(reported.chain(silent.clone()).chain(slow).chain(differing));
+    let misplaced = current().filter_map(|(member, _)| problems::of_sharding(&member.name, member.cache.as_ref()?));
+
+    let mut merged = merge_problems(reported.chain(silent.clone()).chain(slow).chain(differing).chain(misplaced));
     // A silent member is missing from the fault tolerance, which therefore decides.
     for problem in merged.iter_mut().filter(|problem| silent.iter().any(|it| it.text == problem.text)) {
         problem.restart = Restart::IfTolerated;

@@ -4,6 +4,7 @@
 //! becomes an event. So changing numbers belong in the advice. Each problem belongs to an [`Alert`], and says whether it
 //! makes a [`Restart`] unsafe.
 
+use triune_cache::internal::service::Survey;
 use triune_cache::internal::store::limits::MARK_BYTES;
 use triune_listener::tls::Validity;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
@@ -471,6 +472,18 @@ pub(crate) fn of_fault_tolerance(name: &str, tolerance: &FaultTolerance, members
     }
     let advice = format!("{} A restart needs three running voters in each group.", tolerance.summary());
     Some(no_restart(name, Alert::NoFaultTolerance, "The quorum has no member to spare", &advice))
+}
+
+/// Reports a member whose cluster port serves another database than the sharded one.
+pub(crate) fn of_sharding(name: &str, survey: &Survey) -> Option<Problem> {
+    let served = survey.cluster_database;
+    let sharded = survey.sharded_database.filter(|sharded| *sharded != served)?;
+    let advice = format!(
+        "Redis Cluster clients get the keys of database {served} there. Restart the member with \
+         --redis-cluster-database {sharded}, or run `triune slots gather`."
+    );
+    let text = format!("--redis-cluster-database differs from the sharded database, which is {sharded}");
+    Some(warning(name, Alert::SettingsDiffer, &text, &advice))
 }
 
 pub(crate) fn of_settings(name: &str, differences: &[String]) -> Option<Problem> {

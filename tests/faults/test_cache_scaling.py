@@ -34,9 +34,9 @@ STEP_SECONDS_MAX = 600
 
 
 class Keys:
-    """Keys in a database of their own. A batch shares a hash tag, so one command covers it."""
+    """Keys in the sharded database. A batch shares a hash tag, so one command covers it."""
 
-    DATABASE, BATCHES = 1, 1000
+    BATCHES = 1000
 
     def __init__(self, cluster, count):
         self.cluster, self.count = cluster, count
@@ -45,10 +45,10 @@ class Keys:
                 client.mset(self.entries(batch))
 
     def connect(self):
-        return connect(f"redis://{self.cluster.addresses('redis')[0]}/{self.DATABASE}")
+        return connect(f"redis://{self.cluster.addresses('redis')[0]}")
 
     def entries(self, batch):
-        return {f"{{{batch}}}:{number}": b"%032d" % number for number in range(batch, self.count, self.BATCHES)}
+        return {f"stored:{{{batch}}}:{number}": b"%032d" % number for number in range(batch, self.count, self.BATCHES)}
 
     def check(self):
         with self.connect() as client:
@@ -56,7 +56,7 @@ class Keys:
                 values = retry(partial(client.mget, entries))
                 wrong = [(key, value) for key, value in zip(entries, values, strict=True) if value != entries[key]]
                 assert not wrong, f"{len(wrong)} keys of a batch are wrong, such as {wrong[0]}"
-            assert retry(client.dbsize) == self.count
+            assert retry(lambda: len(set(client.scan_iter("stored:*", count=10_000)))) == self.count
 
 
 class Jobs:
@@ -122,7 +122,7 @@ class Scaling:
         self.actions, self.faults, self.next_fault = itertools.cycle(ACTIONS), 0, time.monotonic()
 
     def spread(self):
-        self.command("slots", "spread")
+        self.command("slots", "spread", "--database=0", "--force")
         assert self.groups_with_slots() == set(self.cluster.data_group_ids)
 
     def grow(self):

@@ -25,7 +25,7 @@ def with_three_groups(cluster):
     member = start(cluster)
     cluster.add_data_groups(2)
     for tag, group in zip(["{c}", "{a}"], cluster.data_group_ids):
-        cluster.admin("slots", "move", tag, f"--to={group}")
+        cluster.move_slots(tag, group)
     return redis_client(cluster, member)
 
 

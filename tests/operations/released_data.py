@@ -187,7 +187,7 @@ def make(fixture):
         fill(cluster, "stored")
         # The topics so far, and half of the cache, stay in group 0.
         cluster.add_data_groups(2)
-        triune(cluster, f"slots move 0-4095 --to={FIRST_DATA_GROUP}")
+        triune(cluster, f"slots move 0-4095 --database=0 --force --to={FIRST_DATA_GROUP}")
         triune(cluster, f"slots move 4096-8191 --to={FIRST_DATA_GROUP + 1}")
         for name in NAMES:
             cluster.processes[name].terminate()

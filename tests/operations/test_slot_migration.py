@@ -21,7 +21,7 @@ def client():
 def test_migration_under_load(cluster, client, rate, keys, rounds):
     cluster.start_all(data_groups=2)
     for slots, group in zip(["5461-10922", "10923-16383"], cluster.data_group_ids):
-        cluster.admin("slots", "move", slots, f"--to={group}")
+        cluster.move_slots(slots, group)
 
     def leaders():
         return {it["leader"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}

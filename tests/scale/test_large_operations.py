@@ -293,7 +293,7 @@ def test_moves(bench):
 
     writer = background(write)
     with bench.measuring("moving the slot of a busy hash"):
-        bench.triune("slots", "move", key, f"--to={FIRST_DATA_GROUP}")
+        bench.triune("slots", "move", key, "--database=0", "--force", f"--to={FIRST_DATA_GROUP}")
     is_moving = False
     writer.join()
     assert redis.call("HLEN", key) == b":%d" % (bench.keys + next(written))

@@ -174,10 +174,19 @@ class Cluster:
             self.admin("group", "add", count)
             self.data_group_ids = range(FIRST_DATA_GROUP, FIRST_DATA_GROUP + len(self.data_group_ids) + count)
 
-    def spread_slots(self):
-        """Moves the whole cache into the data groups, if there are any."""
+    def spread_slots(self, database=0):
+        """Moves a database into the data groups, if there are any. It must be the one of `--redis-cluster-database`."""
         if self.data_group_ids:
-            self.admin("slots", "spread")
+            self.admin("slots", "spread", *self.sharding_flags(database))
+
+    def move_slots(self, slots, group, database=0):
+        """Moves a range of slots, or that of a `{tag}`."""
+        self.admin("slots", "move", slots, f"--to={group}", *self.sharding_flags(database))
+
+    def sharding_flags(self, database=0):
+        """The benchmarks also run earlier builds, which shard all databases and lack these flags."""
+        has_flags = "--database" in output(self.binary, "slots", "spread", "--help")
+        return [f"--database={database}", "--force"] if has_flags else []
 
     def placement(self):
         return json.loads(self.admin("group", "list", "--json"))

@@ -296,7 +296,7 @@ impl From<Usage> for Stats {
     fn from(Usage { used_bytes, hits, misses, expired, evicted, keys, expires }: Usage) -> Self {
         let mut stats = Self { used_bytes, hits, misses, expired, evicted, ..Self::default() };
         for (database, (keys, expires)) in stats.databases.iter_mut().zip(keys.into_iter().zip(expires)) {
-            *database = DatabaseStats { keys, expires };
+            *database = DatabaseStats { keys, expires, ..DatabaseStats::default() };
         }
         stats
     }

@@ -358,7 +358,7 @@ pub struct Counters {
     pub evicted_clients: u64,
     /// Failed logins, and commands denied by ACLs.
     pub denied: u64,
-    /// Requests that get `CROSSSLOT` if their slots are in different groups.
+    /// Requests that get `CROSSSLOT` if the database of the cluster port is sharded.
     pub cross_slot_requests: u64,
     /// The first few kinds of those requests, mostly as the names of their commands.
     pub cross_slot_examples: [Option<&'static str>; 4],

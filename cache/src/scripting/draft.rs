@@ -137,7 +137,7 @@ impl Draft {
         loan.with(begin).ok_or(Interruption::Recalled)
     }
 
-    /// Runs a data command at the time [`Self::now_ms`]. `SWAPDB` needs a group that has all slots.
+    /// Runs a data command at the time [`Self::now_ms`]. `SWAPDB` needs a group that has both databases whole.
     ///
     /// # Errors
     /// If the keyspace has been recalled or a limit is exceeded. The command may have written its reply even then.

@@ -55,6 +55,8 @@ struct Script {
     has_written: bool,
     stays_in_slot: bool,
     slot: Option<u16>,
+    /// The database in which the script began.
+    db: u8,
     /// Whether a key outside `slot` is yet to be reported. The client's member counts declared keys itself.
     reports_other_slots: bool,
 }
@@ -120,6 +122,7 @@ impl<'a> Session<'a> {
             has_written: false,
             stays_in_slot: is_cluster && flags.is_some() && !has(ScriptFlags::ALLOW_CROSS_SLOT),
             slot: keys.first().copied().map(slot),
+            db: self.db,
             reports_other_slots: !is_cluster && !has_several_slots(keys.iter().copied()),
         };
         if declares_writes && self.script.is_out_of_memory {
@@ -202,10 +205,10 @@ impl<'a> Session<'a> {
             return Err(Error::new("ERR Script attempted to access keys that do not hash to the same slot"));
         }
         // A script without declared keys has no slot, and runs in a group that may have none of its keys.
-        let is_elsewhere = |key| Some(slot(key)) != script.slot;
+        let is_elsewhere = |(db, key)| db != script.db || Some(slot(key)) != script.slot;
         if script.reports_other_slots
             && command.is_data()
-            && (command.keys(args).any(is_elsewhere) || command.reaches_any_key(args))
+            && (command.keys_with_databases(self.db, args).any(is_elsewhere) || command.reaches_any_key(args))
         {
             script.reports_other_slots = false;
             self.reporter.report.cross_slot_scripts += 1;

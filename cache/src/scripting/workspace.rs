@@ -17,7 +17,7 @@ use crate::{Batch, Call, Command, DATABASES, Loan, Protocol, Watch, Writer};
 #[derive(Debug)]
 pub(crate) struct Workspace {
     group: GroupId,
-    /// The leader's slots, or `None` for all. While slots move, the replica may have others, and rejects the commit.
+    /// The leader's keys, or `None` for all. While slots move, the replica may have others, and rejects the commit.
     slots: Option<SlotSet>,
     slots_digest: u64,
     limit: RequestLimit,
@@ -187,9 +187,12 @@ impl Workspace {
 
     fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
         let Some(slots) = self.slots.as_ref().filter(|_| db < DATABASES) else { return false };
-        command.name == "swapdb"
-            || command.option_with_key_pattern(args).is_some()
-            || !command.keys(args).all(|key| slots.contains_key(key))
+        match command.name {
+            "flushall" => true,
+            // As in Redis Cluster, such a command covers the part of the database that is here.
+            name if name != "swapdb" && command.spans_slots() => !slots.has_part_of(db),
+            _ => slots.lacks_keys_of(db, command, args),
+        }
     }
 }
 

@@ -11,8 +11,8 @@ mod engine;
 pub(crate) mod txn;
 
 pub use self::engine::KeyspaceSize;
-pub(crate) use self::engine::ReplicaSizes;
 pub use self::engine::{
     CacheDecisions, CacheReply, CacheStore, CurrentMaxMemory, Event, Finish, Finished, Forwarder, Input, Limits,
     LoanControl, Op, Query, Report, Stored, limits, rejection, rules_of,
 };
+pub(crate) use self::engine::{DatabaseSizes, ReplicaSizes};

@@ -192,7 +192,7 @@ fn a_rejection_of_permissions_names_the_key_of_a_command() {
 
 #[test]
 fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
-    let map = SlotMap::default().spread(&[0, 1, 2].map(GroupId));
+    let map = SlotMap::default().with_database(8).spread(&[0, 1, 2].map(GroupId));
     let mut whole = Durable::default();
     let mut groups = [(); 3].map(|()| Durable::default());
     let all = commands("8 MSET a 1 b 2 c 3 a 4; 8 MGET c x a b; 8 EXISTS a a b x; 8 DEL a b a; 8 MGET a c; 8 GET c");
@@ -207,6 +207,6 @@ fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
         commands("8 RENAME a b; 8 MSETNX a 1 b 2; 8 KEYS *; 8 SORT a BY w*").success.into_iter().enumerate()
     {
         assert_eq!(step.split(&map), Err(if at < 2 { TxnError::StepAcrossGroups } else { TxnError::SpansGroups }));
-        assert_eq!(step.split(&SlotMap::default()), Ok(vec![(GroupId(0), step)]));
+        assert_eq!(step.split(&map.with_database(7)), Ok(vec![(GroupId(0), step)]));
     }
 }

@@ -1,4 +1,4 @@
-//! `triune slots`: shows and changes the slot map, which assigns each of the cache's 16,384 slots to a group.
+//! `triune slots`: shows and changes the slot map, which assigns each slot of the sharded database to a group.
 //!
 //! A change prints its plan and sets the goal. The cluster migrates the keys in the background, so the command may be
 //! interrupted, and run again.
@@ -39,13 +39,30 @@ pub(super) enum Action {
         #[arg(long, value_name = "GROUP")]
         to: u32,
         #[command(flatten)]
+        sharding: Sharding,
+        #[command(flatten)]
         options: Options,
     },
-    /// Distribute the slots evenly over the data groups, so that each key is on three members. Adds data groups if there
-    /// are none. Keys that are used together then need the same {tag}; see --dry-run
-    Spread(Options),
+    /// Shard one database over the data groups, so that each of its keys is on three members. Adds data groups if there
+    /// are none. That database then has the rules of Redis Cluster, and the others do not change; see --dry-run
+    Spread {
+        #[command(flatten)]
+        sharding: Sharding,
+        #[command(flatten)]
+        options: Options,
+    },
     /// Move all slots to group 0, so that every member stores every key
     Gather(Options),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Sharding {
+    /// Database to shard, which must be the one of --redis-cluster-database. Required unless it is sharded already
+    #[arg(long, value_name = "N")]
+    database: Option<u8>,
+    /// Shard the database even if it has seen requests that would then fail with CROSSSLOT
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -68,15 +85,17 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             let slots: Slots = AdminClient::new(&target).get(path::SLOTS).await?;
             if format.json { serde_json::to_string(&slots)? } else { describe(&slots) }
         }
-        Action::Move { slots, to, options } => {
-            let request = MoveSlots { first: *slots.start(), last: *slots.end(), to, dry_run: options.dry_run };
+        Action::Move { slots, to, sharding: Sharding { database, force }, options } => {
+            let request =
+                MoveSlots { first: *slots.start(), last: *slots.end(), to, database, force, dry_run: options.dry_run };
             change(path::SLOTS_MOVE, &request, &options).await?
         }
-        Action::Spread(options) => {
-            change(path::SLOTS_SPREAD, &ArrangeSlots { dry_run: options.dry_run }, &options).await?
+        Action::Spread { sharding: Sharding { database, force }, options } => {
+            change(path::SLOTS_SPREAD, &ArrangeSlots { database, force, dry_run: options.dry_run }, &options).await?
         }
         Action::Gather(options) => {
-            change(path::SLOTS_GATHER, &ArrangeSlots { dry_run: options.dry_run }, &options).await?
+            let request = ArrangeSlots { database: None, force: false, dry_run: options.dry_run };
+            change(path::SLOTS_GATHER, &request, &options).await?
         }
     };
     print_line(&text);
@@ -137,9 +156,9 @@ async fn follow(admin: &mut AdminClient, mut slots: Slots) -> anyhow::Result<Slo
 }
 
 fn describe_plan(plan: &SlotPlan) -> String {
-    let SlotPlan { slots, new_groups, before, after, members, cross_slot } = plan;
+    let SlotPlan { database, slots, new_groups, before, after, members, cross_slot } = plan;
     let mut lines = vec![format!(
-        "Moving {}: the cache is in {}, and will be in {}.",
+        "Moving {}: database {database} is in {}, and will be in {}.",
         counted(*slots, "slot"),
         describe_holders(before),
         describe_holders(after)
@@ -148,19 +167,14 @@ fn describe_plan(plan: &SlotPlan) -> String {
         lines.push(format!("This adds {new_groups} data groups, which new topics use too. They cannot be removed."));
     }
     lines.push(format!(
-        "The keys tolerate the failure of {} now, and of {} afterwards.",
+        "Its keys tolerate the failure of {} now, and of {} afterwards.",
         counted(before.failures_tolerated as u64, "member"),
         after.failures_tolerated
     ));
     if after.groups == [0] {
         lines.push("Every transaction will take one log round, and a command can use any keys.".to_owned());
     } else if before.groups == [0] {
-        lines.push(
-            "A transaction with cache keys and other groups or stores will take three log rounds, not one.".to_owned(),
-        );
-    }
-    if after.groups.len() > before.groups.len() {
-        lines.extend(CROSS_SLOT_RULES.map(str::to_owned));
+        lines.extend(SHARDED_RULES.map(str::to_owned));
         lines.push(describe_cross_slot(cross_slot));
     }
 
@@ -188,9 +202,9 @@ fn describe_holders(holders: &SlotHolders) -> String {
 
 fn describe_cross_slot(seen: &CrossSlotRequests) -> String {
     let mut text = match seen.requests {
-        0 => "This cluster has seen no request that would fail.".to_owned(),
+        0 => "The database has seen no request that would fail.".to_owned(),
         count => format!(
-            "This cluster has seen {} that would fail: {}.",
+            "The database has seen {} that would fail, so sharding it needs --force: {}.",
             counted(count, "request"),
             seen.examples.join(", ")
         ),
@@ -209,6 +223,9 @@ fn describe(slots: &Slots) -> String {
         listing.push([range.slots.as_str().into(), range.count.into(), range.group.into(), leader.into()]);
     }
     let mut text = listing.to_table().to_string();
+    if let Some(database) = slots.database {
+        text += &format!("\nThese are the slots of database {database}. The other databases are in group 0.");
+    }
     for pending in &slots.moves {
         text += &format!("\n{}: {}", pending.state, describe_move(pending));
     }
@@ -233,9 +250,13 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
     }
 }
 
-const CROSS_SLOT_RULES: [&str; 2] = [
-    "A command or script will fail with CROSSSLOT unless its keys share a {tag}. MULTI can divide MGET, MSET and DEL.",
-    "SWAPDB and SORT with patterns will fail. KEYS, SCAN, DBSIZE and FLUSHDB will not be atomic, and fail in MULTI.",
+const SHARDED_RULES: [&str; 4] = [
+    "The other databases stay in group 0, and behave as one Redis server. This one gets the rules of Redis Cluster.",
+    "A command or script will fail with CROSSSLOT unless its keys share a {tag}. MGET, MSET, DEL, UNLINK and EXISTS\n    \
+     take any keys on the standalone port.",
+    "A pipeline will keep its order only within a slot, on both ports.",
+    "A transaction across groups or stores will take three log rounds, not one, and lock its keys meanwhile. A key that\n    \
+     many of them write, such as a job queue, belongs in another database.",
 ];
 /// Groups that were just added have no leader for this long, which needs no explanation.
 const FIRST_ELECTION_TIME: Duration = Duration::from_secs(3);

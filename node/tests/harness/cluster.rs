@@ -165,6 +165,12 @@ impl Cluster {
         self.members.len() - 1
     }
 
+    /// Returns the database that the flags give to the Redis Cluster port.
+    pub fn cluster_database(&self) -> &str {
+        let mut flags = self.extra.iter().rev();
+        flags.find_map(|flag| flag.strip_prefix("--redis-cluster-database=")).unwrap_or("0")
+    }
+
     /// Replaces a member's initial-cluster flags for later starts.
     pub fn start_by(&mut self, at: usize, flags: &[(&'static str, String)]) {
         self.members[at].joins = Some(flags.to_vec());

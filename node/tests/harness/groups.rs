@@ -67,14 +67,18 @@ impl Cluster {
         self.placement(at).as_ref().map(groups_in)
     }
 
-    /// Moves the slots of a range or a `{tag}`, and waits until they have arrived.
+    /// Moves the slots of a range or a `{tag}` in the cluster port's database, and waits until they have arrived.
     pub fn move_slots(&self, slots: &str, group: u32) {
-        self.command_succeeds(&format!("slots move {slots} --to {group}"));
+        self.command_succeeds(&format!("slots move {slots} --to {group} {}", self.sharding_flags()));
     }
 
-    /// Spreads the slots over the data groups, and waits until group 0 has none.
+    /// Spreads the cluster port's database over the data groups, and waits until group 0 has none of its slots.
     pub fn spread_slots(&self) {
-        self.command_succeeds("slots spread");
+        self.command_succeeds(&format!("slots spread {}", self.sharding_flags()));
+    }
+
+    fn sharding_flags(&self) -> String {
+        format!("--force --database {}", self.cluster_database())
     }
 
     /// Adds the first two data groups, and gives each a third of the slots. The keys `b`, `c` and `a` are then in the

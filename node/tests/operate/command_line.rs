@@ -60,9 +60,11 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
 
     // The export and the import each cover group 0 and a data group.
     cluster.move_slots("{k}", 2000);
-    assert_eq!(redis.call("SELECT 8;SET k v;SET other v"), "+OK +OK +OK");
-    run("triune export redis dump.rdb && triune import redis dump.rdb --database 8=9");
-    assert_eq!(redis.call("SELECT 9;EXISTS k;EXISTS other"), "+OK :1 :1");
+    assert_eq!(redis.call("FLUSHALL;MSET k v other v;SELECT 8;MSET k 8 other 8"), "+OK +OK +OK +OK");
+    run("triune export redis dump.rdb");
+    assert_eq!(redis.call("FLUSHALL"), "+OK");
+    run("triune import redis dump.rdb --database 8=0 --database 0=9");
+    assert_eq!(redis.call("SELECT 0;MGET k other;SELECT 9;MGET k other"), "+OK *2 $1 8 $1 8 +OK *2 $1 v $1 v");
 
     // The port's own option takes precedence.
     assert!(shell(&cluster, "triune topic list --brokers 127.0.0.1:1").unwrap_err().contains("no member is reachable"));
@@ -181,7 +183,7 @@ fn bars_are_drawn_only_on_a_terminal() {
         ("triune backup b", "saving ["),
         ("triune restore b --data-dir d$$", "restoring ["),
         // Each of the two runs moves the slots.
-        ("triune slots move 0-9 --to 2000 && triune slots move 0-9 --to 0", "of 10 slots"),
+        ("triune slots move 0-9 --to 2000 --database 0 && triune slots move 0-9 --to 0", "of 10 slots"),
     ] {
         let drawn = shell(&cluster, &format!("script -qec '{line}' /dev/null")).unwrap();
         assert!(drawn.contains(bar), "{drawn:?}");

@@ -218,7 +218,7 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
 
 #[test]
 fn scripts_commit_with_the_other_stores_in_any_group() {
-    let cluster = Cluster::start(Server::Triune { disk: "real" });
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--redis-cluster-database=8"]);
     cluster.divide_slots_among_three_groups();
     let mut subscriber = Redis::connect(&cluster.redis_addrs()[0]);
     assert_eq!(subscriber.call("SUBSCRIBE news"), "*3 $9 subscribe $4 news :1");

@@ -28,19 +28,19 @@ fn stop(cluster: &mut Cluster, member: usize) {
 
 #[test]
 fn keys_move_between_groups_and_survive_a_restart() {
-    let (mut cluster, _) = one_member(&["--redis-cluster-database", "8"]);
+    let (mut cluster, _) = one_member(&[]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
     assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
     cluster.add_data_groups(3);
-    run(&cluster, 0, "slots spread").unwrap();
+    run(&cluster, 0, "slots spread --database 0").unwrap();
     let list = run(&cluster, 0, "slots list").unwrap();
     assert!(list.contains("10922-16383  5462   2002"), "{list}");
-    assert!(call(&cluster, 0, "MGET a b").starts_with("-CROSSSLOT"));
+    assert!(call(&cluster, 0, "RENAME a b").starts_with("-CROSSSLOT"));
     assert!(run(&cluster, 0, "slots move 7 --to 3").unwrap_err().contains("there is no group 3"));
     assert!(triune(&[&"slots", &"move", &"9-8", &"--to", &"0"]).unwrap_err().contains("a range such as"));
     run(&cluster, 0, "slots move {a} --to 2000").unwrap();
     assert!(run(&cluster, 0, "slots list").unwrap().contains("15495-15495  1      2000   m0"));
-    assert_eq!(call(&cluster, 0, "MGET a b"), "*2 $1 1 $1 2");
+    assert_eq!(call(&cluster, 0, "MSETNX a 0 b 0"), ":0");
     run(&cluster, 0, "slots spread").unwrap();
     let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 {c}n";
     for (group, replies) in [(2002, ":1 +OK :1"), (0, ":2 +OK :2")] {
@@ -54,7 +54,8 @@ fn keys_move_between_groups_and_survive_a_restart() {
     cluster.kill(0);
     cluster.launch(0);
     assert_eq!(call(&cluster, 0, "DBSIZE"), ":3");
-    assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 3");
+    assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 1");
+    assert_eq!(call(&cluster, 0, "SELECT 8;GET a"), "+OK $1 3");
 }
 
 #[test]
@@ -62,9 +63,9 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     let (cluster, _) = one_member(&[]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2"), "+OK +OK");
     assert_eq!(run(&cluster, 0, "slots gather").unwrap().trim_end(), "The slots are already in place.");
-    let plan = run(&cluster, 0, "slots spread --dry-run").unwrap();
+    let plan = run(&cluster, 0, "slots spread --database 0 --dry-run").unwrap();
     for part in [
-        "the cache is in group 0 on 1 member, and will be in 24 groups on 1 member",
+        "database 0 is in group 0 on 1 member, and will be in 24 groups on 1 member",
         "This adds 24 data groups",
         "the failure of 0 members now, and of 0 afterwards",
         "three log rounds",
@@ -78,10 +79,10 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     assert!(!run(&cluster, 0, "group list").unwrap().contains("2000"));
     assert!(!run(&cluster, 0, "slots list").unwrap().contains("2000"));
 
-    assert!(run(&cluster, 0, "slots spread --no-wait").unwrap().contains("The slots are moving"));
+    assert!(run(&cluster, 0, "slots spread --database 0 --no-wait").unwrap().contains("The slots are moving"));
     run(&cluster, 0, "slots spread").unwrap();
     let list = run(&cluster, 0, "slots list").unwrap();
-    assert_eq!(list.lines().count(), 1 + 24, "{list}");
+    assert_eq!(list.lines().count(), 2 + 24, "{list}");
     assert_eq!(run(&cluster, 0, "slots spread").unwrap().trim_end(), "The slots are already in place.");
     assert!(run(&cluster, 0, "slots gather --dry-run").unwrap().contains("will be in group 0"));
     assert_eq!(run(&cluster, 0, "slots list").unwrap(), list);
@@ -91,17 +92,18 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
 }
 
 #[test]
-fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
+fn a_spread_that_would_break_requests_of_any_member_needs_force() {
     let cluster = Cluster::start(Server::Triune { disk: "real" });
     let first = leader(&cluster);
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     let script = |key: &str| format!("EVAL \"return redis.call('get', '{key}')\" 1 {{a}}1");
     for member in 0..3 {
-        let harmless = "SET a 1;MGET {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;MULTI;MSET a 1 b 2;EXEC";
+        let harmless = "SET a 1;MGET a b;SUNION {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;MULTI;MSET a 1 b 2;EXEC";
         assert!(!call(&cluster, member, &format!("{harmless};{}", script("{a}2"))).contains("-ERR"));
     }
-    call(&cluster, first, "MGET a b");
-    call(&cluster, second, "DEL a b;MULTI;DBSIZE;EXEC");
+    call(&cluster, first, &format!("SELECT 1;SUNION a b;MULTI;DBSIZE;EXEC;SWAPDB 1 2;MOVE a 2;{}", script("b")));
+    call(&cluster, first, "BRPOP x y 0.01");
+    call(&cluster, second, "MULTI;DBSIZE;EXEC;SELECT 1;MOVE x 0");
     call(&cluster, third, &script("b"));
 
     for (member, expected) in [(first, 1.0), (second, 2.0), (third, 1.0)] {
@@ -109,12 +111,77 @@ fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
         let counted = || runtime().block_on(metric(endpoint, "triune_redis_cross_slot_requests_total"));
         until("the requests are counted", || (counted() >= Some(expected)).then_some(()));
     }
-    let plan = run(&cluster, second, "slots spread --dry-run").unwrap();
-    assert!(
-        plan.contains("seen 4 requests that would fail: dbsize, del, mget, scripts with undeclared keys."),
-        "{plan}"
-    );
+    let examples = "brpop, dbsize, move, scripts with undeclared keys.";
+    let plan = run(&cluster, second, "slots spread --database 0 --dry-run").unwrap();
+    assert!(plan.contains("seen 4 requests that would fail") && plan.contains(examples), "{plan}");
     assert!(plan.contains("the failure of 1 member now, and of 1 afterwards"), "{plan}");
+
+    let rejection = run(&cluster, third, "slots spread --database 0").unwrap_err();
+    assert!(rejection.contains(examples) && rejection.contains("--force"), "{rejection}");
+    assert!(!run(&cluster, 0, "group list").unwrap().contains("2000"));
+    cluster.add_data_groups(1);
+    assert!(run(&cluster, third, "slots move 7 --to 2000 --database 0").unwrap_err().contains("--force"));
+    run(&cluster, third, "slots spread --database 0 --force").unwrap();
+    run(&cluster, third, "slots spread --database 0").unwrap();
+}
+
+#[test]
+fn the_first_spread_names_the_database_of_the_cluster_port_and_a_member_with_another_is_reported() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    cluster.env(0, "TRIUNE_REDIS_CLUSTER_DATABASE", "8");
+    cluster.launch(0);
+    cluster.add_data_groups(2);
+    assert_eq!(call(&cluster, 0, "MSET a 0 b 0 c 0;SELECT 8;MSET a 8 b 8"), "+OK +OK +OK");
+    for (line, reason) in [
+        ("slots spread", "--redis-cluster-database, which is 8"),
+        ("slots move 7 --to 2000", "name the database"),
+        ("slots spread --database 16", "name the database"),
+        ("slots spread --database 0 --force", "that is 8 on m0"),
+    ] {
+        let rejection = run(&cluster, 0, line).unwrap_err();
+        assert!(rejection.contains(reason), "{line}: {rejection}");
+    }
+    run(&cluster, 0, "slots spread --database 8").unwrap();
+    assert!(run(&cluster, 0, "slots list").unwrap().contains("the slots of database 8"));
+    assert!(run(&cluster, 0, "slots spread --database 0").unwrap_err().contains("database 8 is sharded"));
+    assert!(call(&cluster, 0, "SELECT 8;SUNION a b").contains("-CROSSSLOT"));
+    let has_problem = |cluster: &Cluster| {
+        let (Ok(status) | Err(status)) = run(cluster, 0, "status");
+        status.contains("differs from the sharded database, which is 8")
+    };
+    assert!(!has_problem(&cluster));
+
+    cluster.kill(0);
+    cluster.reset_env(0);
+    cluster.launch(0);
+    assert_eq!(call(&cluster, 0, "SELECT 8;MGET a b"), "+OK *2 $1 8 $1 8");
+    until("the setting is reported", || has_problem(&cluster).then_some(()));
+
+    // After a gather, the other database can be sharded.
+    run(&cluster, 0, "slots gather").unwrap();
+    until("the problem ends", || (!has_problem(&cluster)).then_some(()));
+    run(&cluster, 0, "slots spread --database 0").unwrap();
+    assert_eq!(call(&cluster, 0, "MGET a b;DBSIZE;SELECT 8;RENAME a b;DBSIZE"), "*2 $1 0 $1 0 :3 +OK +OK :1");
+}
+
+#[test]
+fn independent_keys_of_several_groups_need_no_multi_and_another_database_needs_no_votes() {
+    let (cluster, addr) = one_member(&[]);
+    cluster.divide_slots_among_three_groups();
+    let [mut redis, mut tracker] = [(); 2].map(|()| Redis::connect(&addr));
+    let votes = || runtime().block_on(metric(&cluster.endpoints()[0], "triune_cache_votes_total"));
+    let order = "SELECT 1;MULTI;KV.PUT row v;DEL a b c;LPUSH a job;EXEC;SELECT 0";
+    assert!(redis.call(order).ends_with(" :0 :1 +OK"));
+    assert_eq!(votes(), Some(0.0));
+
+    assert_eq!(redis.call("MSET a 1 b 2 c 3 a 4;MGET c none a b"), "+OK *4 $1 3 $-1 $1 4 $1 2");
+    assert_eq!(redis.call("MSET a 1 b"), "-ERR wrong number of arguments for 'mset' command");
+    tracker.call("HELLO 3");
+    assert_eq!(tracker.call("CLIENT TRACKING ON;MGET {a}none c"), "+OK *2 _ $1 3");
+    assert_eq!(redis.call("EXISTS a a b none;DEL a b none;UNLINK a c;DBSIZE"), ":3 :2 :1 :0");
+    assert_eq!(tracker.reply(), ">2 $10 invalidate *1 $1 c");
+    assert!(votes() > Some(0.0));
+    assert_eq!(redis.call("SELECT 1;LLEN a"), "+OK :1");
 }
 
 #[test]
@@ -125,13 +192,14 @@ fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
     for key in 0..40 {
         assert_eq!(call(&cluster, 0, &format!("SETRANGE {key} {} x", 4 << 20)), ":4194305");
     }
-    let rejection = until("the member reports its keys", || run(&cluster, 0, "slots spread --dry-run").err());
+    let rejection =
+        until("the member reports its keys", || run(&cluster, 0, "slots spread --database 0 --dry-run").err());
     assert!(rejection.contains("the keys would not fit on m0") && rejection.contains("--memory-budget"), "{rejection}");
-    for line in ["slots spread", "slots move 0-16383 --to 2000"] {
+    for line in ["slots spread --database 0", "slots move 0-16383 --to 2000 --database 0"] {
         assert!(run(&cluster, 0, line).unwrap_err().contains("would not fit"));
     }
     assert!(!run(&cluster, 0, "slots list").unwrap().contains("2000"));
-    run(&cluster, 0, "slots move 0-99 --to 2000").unwrap();
+    run(&cluster, 0, "slots move 0-99 --to 2000 --database 0").unwrap();
 }
 
 #[test]
@@ -139,7 +207,7 @@ fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
     let (cluster, _) = one_member(&["--maxmemory", "3000000"]);
     cluster.add_data_groups(3);
     assert_eq!(call(&cluster, 0, "SETRANGE b 2000000 x"), ":2000001");
-    run(&cluster, 0, "slots spread").unwrap();
+    cluster.spread_slots();
     let put = || {
         let put = PutRequest { key: ".triune/cache/0/{b}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
@@ -183,7 +251,7 @@ fn value_everywhere(cluster: &Cluster, member: usize) -> String {
 fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     cluster.add_data_groups(3);
-    until("the slots are spread", || run(&cluster, 0, "slots spread").ok());
+    cluster.spread_slots();
     until("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
     assert!(!until("member 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
     assert_eq!(value_everywhere(&cluster, 0), "1");

@@ -51,7 +51,7 @@ fn preparing() -> (Coordinator, Vec<Call>) {
     let mut coordinator = Coordinator::new(transaction, Options::default(), 1, true);
     step(&mut coordinator, 0, Vec::new());
     let mut routing = Routing::default();
-    routing.layout.map = routing.layout.map.spread(&[0, 2000, 2001].map(GroupId));
+    routing.layout.map = routing.layout.map.with_database(8).spread(&[0, 2000, 2001].map(GroupId));
     let slots = CacheReply::Slots(Box::new(routing));
     let prepares = calls(step(&mut coordinator, 0, vec![Ok(slots)]));
     (coordinator, prepares)

@@ -9,13 +9,16 @@
 //! 4. A series is a pipeline of transactions and single commands that append letters to a key of its own. The key then
 //!    has the letters that were not rejected, once each and in order.
 //!
-//! The keys have a hash tag of the `spanning` clients, whose moves take them from group to group.
+//! The keys have a hash tag of the `spanning` clients, whose moves take them from group to group. Some series use a
+//! database that is not sharded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::testing::server::ConnectionId;
 use triune_sim::{Counters, Rng};
 use triune_transport::Nanos;
+
+use crate::spanning::{SHARDED_DB, database_of};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [
@@ -91,7 +94,7 @@ impl RedisClients {
         let get = format!("GET {key}\r\n");
         let [begin, end] = if in_burst { ["", ""] } else { ["MULTI\r\n", "EXEC\r\n"] };
         let commands = token.map_or(get.clone(), |it| format!("{begin}APPEND {key} {it},\r\n{get}{end}"));
-        format!("SELECT 9\r\n{commands}PING\r\n")
+        format!("SELECT {SHARDED_DB}\r\n{commands}PING\r\n")
     }
 
     pub fn receive(&mut self, socket: Socket, bytes: &[u8], counters: &mut Counters) -> Result<(), String> {
@@ -135,7 +138,7 @@ impl RedisClients {
 
 /// Returns the bytes of a series. A long one has no transactions, so that it travels as a plain pipeline.
 fn series(number: u64, letters: &str, rng: &mut Rng) -> String {
-    let mut bytes = String::from("SELECT 9\r\n");
+    let mut bytes = format!("SELECT {}\r\n", database_of(number));
     for letter in letters.chars() {
         let is_transaction = letters.len() < 100 && rng.below(4) > 0;
         let [begin, end] = if is_transaction { ["MULTI\r\n", "EXEC\r\n"] } else { ["", ""] };

@@ -10,7 +10,7 @@
 //! 4. A compare at one tag selects the branch at all tags.
 //! 5. Each write adds one element to the lists and one to the sets of the tags. No element is lost or duplicated.
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
-//! 7. If it has a part in the key-value store, it sees the same token there.
+//! 7. It sees the same token in a database that is not sharded, and in the key-value store, if it has a part there.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -124,15 +124,15 @@ impl SpanningClients {
     pub fn first_goal(&mut self, data_groups: &[GroupId]) -> SlotMap {
         self.has_goal = true;
         if self.is_alone && self.rng.coin() {
-            return SlotMap::default().spread(data_groups);
+            return gathered().spread(data_groups);
         }
-        TAGS.iter().zip(data_groups).fold(SlotMap::default(), |map, (tag, group)| map.with(span_of(tag, *group)))
+        TAGS.iter().zip(data_groups).fold(gathered(), |map, (tag, group)| map.with(span_of(tag, *group)))
     }
 
     /// Sets the first goal once there are `data_groups`. Later moves are rare.
     pub fn move_slots(&mut self, data_groups: &[GroupId]) -> Option<Call> {
         let any_data_group = *self.rng.pick(data_groups)?;
-        let spread = |groups: &[GroupId]| partition::Step::SetGoal(SlotMap::default().spread(groups));
+        let spread = |groups: &[GroupId]| partition::Step::SetGoal(gathered().spread(groups));
         let step = if !self.has_goal {
             partition::Step::SetGoal(self.first_goal(data_groups))
         } else if self.has_faults && self.rng.below(60) == 0 {
@@ -265,7 +265,7 @@ impl SpanningClients {
             1 => format!("EVAL \"return redis.call('GET', KEYS[1] .. 'count')\" 1 {{{tag}}}"),
             _ => format!("GET {{{tag}}}count"),
         };
-        format!("SELECT {DB}\r\n{size}{get}\r\nPING\r\n")
+        format!("SELECT {SHARDED_DB}\r\n{size}{get}\r\nPING\r\n")
     }
 
     /// Returns whether the connection has had its response.
@@ -297,7 +297,7 @@ impl SpanningClients {
     /// Both branches read first.
     fn part(&self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
         let step = |text: String| {
-            Step::command(DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
+            Step::command(SHARDED_DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
                 .unwrap()
         };
         let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
@@ -311,8 +311,13 @@ impl SpanningClients {
             success.push(step(format!("RPUSH {{{}}}list {token}", tags[0])));
             success.push(step(format!("SADD {{{}}}set {token}", tags[1])));
         }
+        // The same name as a key of the sharded database shows if the two are confused.
+        let writer = || Bytes::from("{a}writer");
+        success.push(Step::get(UNSHARDED_DB, writer()));
+        reads.push(Step::get(UNSHARDED_DB, writer()));
+        success.extend(token.map(|token| Step::set(UNSHARDED_DB, writer(), token.to_string().into(), None)));
         let key = format!("{{{}}}count", tags[0]);
-        let compare = expected.map(|count| Compare::new(DB, key.into(), Test::Equal, count.to_string().into()));
+        let compare = expected.map(|count| Compare::new(SHARDED_DB, key.into(), Test::Equal, count.to_string().into()));
         Txn::new(Vec::from_iter(compare), success, reads)
     }
 
@@ -331,11 +336,16 @@ impl SpanningClients {
             }
             Err(Error::Rejected(_)) => return Ok(self.history.place(token, None)?),
         };
-        let replies = committed.take::<Txn>().ok_or("no results")?.into_iter().map(|result| result.reply);
+        let results = committed.take::<Txn>().ok_or("no results")?;
+        let unsharded_writer = results.iter().find_map(|result| number(str::from_utf8(result.value.as_ref()?).ok()?));
+        let replies = results.into_iter().map(|result| result.reply);
         let text = String::from_utf8(replies.flatten().collect()).unwrap();
         let has_written = driver.writes && committed.branch == Branch::Success;
         let seen = Vec::from_iter(text.lines().filter_map(number));
         self.check_replies(token, driver, committed.branch, &seen).map_err(|what| format!("{what}: {text:?}"))?;
+        if unsharded_writer.unwrap_or(0) != seen[driver.tags] {
+            return Err(format!("the database that is not sharded has the writer {unsharded_writer:?}: {text:?}"));
+        }
         if let Some(result) = committed.take::<mvcc::TxnOp>() {
             let mvcc::OpResult::Range(range) = &result.responses[0] else { panic!("unexpected {result:?}") };
             let writer = range.kvs.first().map_or(0, |kv| str::from_utf8(&kv.value).unwrap().parse().unwrap());
@@ -388,6 +398,10 @@ impl History {
     }
 }
 
+fn gathered() -> SlotMap {
+    SlotMap::default().with_database(SHARDED_DB)
+}
+
 fn span_of(tag: &str, group: GroupId) -> Span {
     let slot = triune_cache::slot(tag.as_bytes());
     Span::new(slot..=slot, group)
@@ -421,6 +435,14 @@ fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str>
     condition.then_some(()).ok_or(otherwise)
 }
 
-/// The clients that call the member directly expect their keys in group 0, and have none in these slots.
+/// The hash tags whose slots move.
 pub const TAGS: [&str; 3] = ["a", "b", "c"];
-const DB: u8 = 10;
+/// The clients that call the member directly expect their keys in group 0, and use other databases.
+pub const SHARDED_DB: u8 = 10;
+/// The Redis clients use the same tags in this database, where they must stay in group 0.
+pub const UNSHARDED_DB: u8 = 9;
+
+/// Returns the database for a numbered key or call. Every fourth is not sharded.
+pub const fn database_of(number: u64) -> u8 {
+    if number.is_multiple_of(4) { UNSHARDED_DB } else { SHARDED_DB }
+}

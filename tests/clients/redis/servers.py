@@ -2,7 +2,7 @@
 
 
 def start_without_replica(new_cluster):
-    """Starts four members with all slots in one data group. Returns the Redis port of the member that lacks it."""
+    """Starts four members with database 0 in one data group. Returns the Redis port of the member that lacks it."""
     cluster = new_cluster(["--listeners=redis,admin"], proxied=False, size=4)
     cluster.start_all(data_groups=1)
     cluster.spread_slots()

@@ -1,7 +1,7 @@
 """Redis' own test suite, unmodified, against a new cluster for each unit.
 
-With three members, the tests connect to a follower. With four, all slots are in one data group, and the tests connect
-to the member that has no replica. To select tests, pass `--upstream-args='--only /BLPOP'`.
+With three members, the tests connect to a follower. With four, they use only the sharded database, which is in one data
+group, and connect to the member that has no replica. To select tests, pass `--upstream-args='--only /BLPOP'`.
 """
 
 import getpass
@@ -100,6 +100,7 @@ def test_unit(suite, port, ports, upstream_args, tmp_path, members, unit):
     command = ["tclsh", "tests/test_helper.tcl", "--host", HOST, "--port", str(port), "--tags", TAGS, "--single", unit]
     command += ["--baseport", str(next(ports)), "--timeout", "300", "--skipfile", skips]
     command += ["--durable", "--ignore-encoding", "--ignore-digest", *upstream_args]
+    command += ["--singledb"] if members == 4 else []
     with open(log, "w") as file:
         result = subprocess.run(command, cwd=suite, env=os.environ | {"TERM": "dumb"}, stdout=file, stderr=file)
     text = log.read_text(errors="replace")

@@ -93,6 +93,12 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     /// Set for a store whose keys can be in any group. A transaction can have one such part.
     const SPLITTER: Option<&'static dyn Splitter> = None;
 
+    /// Whether this member knows that keys of the part can be outside group 0. If not, the transaction first tries without
+    /// locating them. Only a part with a [splitter](Self::SPLITTER) can return true.
+    fn is_spread(&self, _member_client: &MemberClient) -> bool {
+        false
+    }
+
     /// Returns the steps of a branch, in the order in which they run.
     fn steps(&mut self, branch: Branch) -> &mut Vec<Self::Step>;
     /// Returns the store's operation. It must be one that the store can apply in an entry with others.
@@ -213,6 +219,7 @@ impl Committed {
 trait AnyPart: Any + fmt::Debug + Send {
     fn kind(&self) -> TypeId;
     fn splitter(&self) -> Option<&'static dyn Splitter>;
+    fn is_spread(&self, member_client: &MemberClient) -> bool;
     fn into_op(self: Box<Self>) -> Op;
     fn before_commit<'a>(&'a mut self, member_client: &'a MemberClient) -> Hook<'a, ()>;
     /// Returns a function, because the commit consumes the part.
@@ -230,6 +237,10 @@ impl<P: Participant> AnyPart for P {
 
     fn splitter(&self) -> Option<&'static dyn Splitter> {
         P::SPLITTER
+    }
+
+    fn is_spread(&self, member_client: &MemberClient) -> bool {
+        P::is_spread(self, member_client)
     }
 
     fn into_op(self: Box<Self>) -> Op {

@@ -69,7 +69,7 @@ impl Transaction {
 
     async fn coordinate(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
         let splitter = self.parts.iter().find_map(|part| part.splitter());
-        let is_spread = splitter.is_some_and(|splitter| splitter.is_spread(member_client));
+        let is_spread = self.parts.iter().any(|part| part.is_spread(member_client));
         let require_leader = options.wait.require_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), is_spread);
 

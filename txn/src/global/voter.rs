@@ -25,9 +25,6 @@ pub trait Splitter: fmt::Debug + Sync {
     /// If a step cannot run with its keys where they are.
     fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, RequestError>;
 
-    /// Whether this member knows of keys outside group 0. If not, a transaction first tries without locating them.
-    fn is_spread(&self, member_client: &MemberClient) -> bool;
-
     /// Starts a call that [`Shares`] has made for a data group. The group's leader serves it, because this member may have
     /// no replica. It fails with [`RetryReason::NoLeader`] during an election.
     fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall;

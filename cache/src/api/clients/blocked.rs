@@ -120,13 +120,13 @@ impl Clients {
             // The number of stream entries left for a consumer group is unknown. Where attempts share a log entry, a
             // consumer that was served wakes two sleeping ones, so each log entry can serve twice as many as the one
             // before.
-            let ((_, key), resource) = &queue;
+            let ((db, key), resource) = &queue;
             let is_served_consumer = matches!(resource, AwaitedResource::Group(_)) && blocking.is_answered;
             // The same doubling spreads a loaded value, whose reads run concurrently. If the command has got the fill
             // token instead, only these two retry and sleep again.
             let is_served_fill =
                 matches!(resource, AwaitedResource::Fills) && blocking.is_answered && blocking.has_blocked;
-            if is_served_fill || (is_served_consumer && self.shares_writes(self.router.group_of(key))) {
+            if is_served_fill || (is_served_consumer && self.shares_writes(self.router.group_of(*db, key))) {
                 next.extend(self.front_of(&queue).filter(|conn| conn.sleeps()).take(2));
             }
             let next: Vec<_> = next.iter().map(|conn| conn.id).collect();

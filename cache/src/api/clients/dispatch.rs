@@ -163,7 +163,11 @@ impl Clients {
         if route == Route::Here {
             return self.run_here(conn, command, args);
         }
-        let group = match locate(&self.router.layout.map, command, args) {
+        let group = match locate(&self.router.layout.map, conn.db, command, args) {
+            // A commit that has begun keeps its path, even if its keys have since moved into one group.
+            _ if conn.pending.is_commit() => return self.commit_alone(conn, args),
+            // `MGET` and its like are divided among the groups, as in a transaction.
+            Err(_) if command.args_per_key().is_some() => return self.commit_across_groups(conn, args),
             // A command on all keys, such as `KEYS`, visits each group.
             Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
             // `SCRIPT KILL` must reach the group with the busy script, and `FUNCTION LOAD` group 0.
@@ -441,7 +445,7 @@ impl Pipeline {
             let rest = window.get(at..).unwrap_or_default();
             let Ok(Some(request)) = parser.parse(rest) else { return };
             let Some(command) = batchable(conn, route, &request) else { return };
-            let is_in_group = locate(map, command, &request) == Ok(conn.pending.group);
+            let is_in_group = locate(map, conn.db, command, &request) == Ok(conn.pending.group);
             has_skipped |= !is_in_group;
             if has_skipped && !(may_skip && is_reorderable(command, &request)) {
                 return;

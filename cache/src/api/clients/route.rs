@@ -38,26 +38,37 @@ pub(super) fn has_effect(command: &Command) -> bool {
     command.is_write() || matches!(command.name, "publish" | "spublish" | "eval" | "evalsha" | "fcall")
 }
 
-/// The group in which a command runs. Fails if it needs several.
+/// The group in which a command runs while `db` is selected. Fails if it needs several.
 #[inline]
-pub(super) fn locate(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
+pub(super) fn locate(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
     // Until a slot is first assigned, group 0 has all of them.
-    if map.is_initial() { Ok(FIRST_GROUP) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST_GROUP)) }
+    if map.is_initial() { Ok(FIRST_GROUP) } else { Ok(group_of_keys(map, db, command, args)?.unwrap_or(FIRST_GROUP)) }
 }
 
 /// The group of all the command's keys, or `None` if it can run in any group. Fails if it needs several.
-pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<Option<GroupId>, &'static str> {
+pub(super) fn group_of_keys(
+    map: &SlotMap,
+    db: u8,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<Option<GroupId>, &'static str> {
+    let selected = map.of_database(db);
     match args {
+        // These reach the other databases too, which are in group 0.
+        _ if matches!(command.name, "flushall" | "swapdb") => match map.sharded_database() {
+            Some(sharded) if command.reaches_any_key_of(sharded, db, args) => Err(CROSS_SLOT),
+            _ => Ok(Some(FIRST_GROUP)),
+        },
         // Once slots have been assigned, a `SCAN` cursor must show whether they have moved since. The error sends the
         // command to `spanning`, which makes such cursors, even if one group has all slots.
-        _ if command.name == "scan" && !map.is_initial() => Err(CROSS_SLOT),
-        _ if command.spans_slots() => map.sole_group().map(Some).ok_or(CROSS_SLOT),
-        // A script can use keys that it does not declare, so it runs where all keys are.
-        _ if command.runs_script() && map.sole_group().is_some() => Ok(map.sole_group()),
+        _ if command.name == "scan" && !selected.is_initial() => Err(CROSS_SLOT),
+        _ if command.spans_slots() => selected.sole_group().map(Some).ok_or(CROSS_SLOT),
+        // A script can use keys that it does not declare, so it runs where all keys of its database are.
+        _ if command.runs_script() && selected.sole_group().is_some() => Ok(selected.sole_group()),
         [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
-            Ok(parse_int(slot).map(|slot| map.group_of(slot as u16)))
+            Ok(parse_int(slot).map(|slot| selected.group_of(slot as u16)))
         }
-        _ => common(command.keys(args).map(|key| map.sole_group().unwrap_or_else(|| map.group_of(slot(key))))),
+        _ => common(command.keys_with_databases(db, args).map(|(db, key)| map.group_of_key(db, key))),
     }
 }
 

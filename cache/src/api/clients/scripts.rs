@@ -252,7 +252,7 @@ impl Clients {
 
     /// Records the commands that scripts have called. Call it after the record of the command that ran the scripts.
     pub(super) fn record_scripts(&mut self, conn: &Connection, report: Report) {
-        self.count_cross_slot_scripts(report.cross_slot_scripts);
+        self.count_cross_slot_scripts(conn, report.cross_slot_scripts);
         for tally in &report.tallies {
             let command = Command::find_row(&tally.name);
             self.activity.statistics.add_calls(command, tally);

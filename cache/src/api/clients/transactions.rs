@@ -203,7 +203,7 @@ impl UnitReader<'_> {
             rest = later;
 
             if let Some(command) = batchable(self.conn, Route::Log, &args) {
-                let group = locate(self.map, command, &args).ok()?;
+                let group = locate(self.map, self.conn.db, command, &args).ok()?;
                 // `FILL.GET` counts as a read, and joined reads cannot go through the log for a token.
                 let fits = command.is_data() && !command.flags.contains(Flags::NO_MULTI) && !command.acquires_fill();
                 let is_awaited = has_waiters(self.waiters, self.conn.db, command, &args);

@@ -290,7 +290,7 @@ pub(super) mod tests {
 
     /// A server that knows no leader, in a cluster of `members`.
     pub(in crate::api::service) fn redis(members: usize) -> Redis {
-        let clock = CacheService::new(boot_time, Arc::default()).1.shared;
+        let clock = CacheService::new(boot_time, Arc::default(), 0).1.shared;
         let users = UserFeed::new(Logins::new(Arc::default(), Default::default()));
         let topology = Topology { members: vec![Default::default(); members], ..Topology::default() };
         Redis::new(Settings::default(), clock, users, watch::channel(topology).1)

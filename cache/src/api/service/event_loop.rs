@@ -29,6 +29,7 @@ use super::scripts::{Host, ScriptRequest};
 use super::socket::DirectSocket;
 use super::users::{self, UserFeed};
 use super::{durable, recording, workers};
+use crate::DATABASES;
 use crate::api::hosting::{self, SERVICE};
 use crate::api::server::{self, DurableResult, Effect, Input, Settings};
 use crate::messages::Mode;
@@ -255,8 +256,8 @@ impl EventLoop {
             }
             Effect::Routing => {
                 let redis = Rc::clone(&self.redis);
-                let is_spread = !redis.server.borrow().routing().layout.is_all_in_first_group();
-                self.inbox.shared.is_spread.store(is_spread, Ordering::Relaxed);
+                let sharded = redis.server.borrow().routing().layout.sharded_database();
+                self.inbox.shared.sharded_database.store(sharded.unwrap_or(DATABASES), Ordering::Relaxed);
                 self.notify_member(move || hosting::routing(redis.server.borrow().routing()));
             }
             Effect::Answer(number, result) => {

@@ -4,7 +4,7 @@
 //! `Service`. Both become messages in one queue. Only the leases bypass it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,12 +23,13 @@ use triune_txn::global::ForwardedCall;
 use super::commits::Commits;
 use super::local::LocalConnection;
 use super::survey::Survey;
+use crate::DATABASES;
 use crate::api::hosting;
 use crate::api::server::{
     Capacities, Clock, Counters, Departure, DurableResult, Input, Lease, Leases, Reading, TxnCall,
 };
 use crate::messages::{ClientKind, Mode};
-use crate::store::{Forwarder, ReplicaSizes};
+use crate::store::{DatabaseSizes, Forwarder, ReplicaSizes};
 
 /// A handle to one member's cache thread. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -55,8 +56,10 @@ pub(super) struct Shared {
     /// Whether the server needs the names of changed replicated keys, for tracking clients or notifications. While this
     /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
-    /// Whether any slot is outside group 0.
-    pub(super) is_spread: AtomicBool,
+    /// The database that has slots outside group 0, or [`DATABASES`] if there is none.
+    pub(super) sharded_database: AtomicU8,
+    /// The database of the cluster port.
+    cluster_database: u8,
     /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
     pub(super) txn_bytes_max: Arc<AtomicU64>,
     /// Each task that has a port or a socket on the main runtime holds a receiver of this.
@@ -122,7 +125,7 @@ impl ServiceStats {
         page.counter("triune_redis_denied", "Failed logins and commands denied by ACLs", counters.denied);
         page.counter(
             "triune_redis_cross_slot_requests",
-            "Requests that fail with CROSSSLOT if their slots are in different groups",
+            "Requests that fail with CROSSSLOT if the database of the cluster port is sharded",
             counters.cross_slot_requests,
         );
         let closed = [
@@ -138,12 +141,13 @@ impl ServiceStats {
 
 impl CacheService {
     /// Creates both ends. `now` must be the clock that drives the member, because the lease is measured by it.
-    pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
+    pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>, cluster_database: u8) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
             stats: Mutex::default(),
             wants_durable_changes: AtomicBool::new(false),
-            is_spread: AtomicBool::new(false),
+            sharded_database: AtomicU8::new(DATABASES),
+            cluster_database,
             txn_bytes_max: Arc::default(),
             sockets_on_workers: watch::Sender::new(()),
             now,
@@ -191,7 +195,12 @@ impl CacheService {
     /// Returns what the plan of a slot migration needs to know of this member. `status` is its own.
     pub fn survey(&self, status: &Status) -> Survey {
         let counters = self.stats().counters;
+        let cluster_database = self.shared.cluster_database;
+        let sharded_database = self.sharded_database();
         Survey {
+            cluster_database,
+            sharded_database,
+            unsharded: status.reports.get::<DatabaseSizes>().without(sharded_database.unwrap_or(cluster_database)),
             replicas: status.reports.get::<ReplicaSizes>().0,
             maxmemory: self.shared.txn_bytes_max.load(Ordering::Relaxed),
             cross_slot_requests: counters.cross_slot_requests,
@@ -268,8 +277,8 @@ impl Observer for CacheService {
 }
 
 impl Forwarder for CacheService {
-    fn is_spread(&self) -> bool {
-        self.shared.is_spread.load(Ordering::Relaxed)
+    fn sharded_database(&self) -> Option<u8> {
+        Some(self.shared.sharded_database.load(Ordering::Relaxed)).filter(|db| *db < DATABASES)
     }
 
     fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall {

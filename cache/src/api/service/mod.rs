@@ -72,7 +72,8 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
     let window_ms = settings.invalidation_window.as_millis().try_into().unwrap_or(u64::MAX);
     host.set_replicated_limit(limits::INVALIDATION_WINDOW_MS, window_ms);
 
-    let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
+    let (cache, inbox) =
+        CacheService::new(boot_time, Arc::clone(&host.member_client().clock), settings.cluster_database);
     host.member_client().add_extension(CurrentMaxMemory(Arc::clone(&inbox.shared.txn_bytes_max)));
     host.member_client().add_extension::<Arc<dyn Forwarder>>(Arc::new(cache.clone()));
     let server = server_settings(host, settings, maxmemory);

@@ -42,7 +42,7 @@ impl Leader {
         Reply { layout_version: self.layout.version, ..Reply::with_status(Status::TryAgain) }
     }
 
-    pub(super) fn serves_key(&self, key: &[u8]) -> bool {
-        self.slots.as_ref().is_none_or(|slots| slots.contains_key(key))
+    pub(super) fn serves_key(&self, db: u8, key: &[u8]) -> bool {
+        self.slots.as_ref().is_none_or(|slots| slots.contains_key(db, key))
     }
 }

@@ -76,7 +76,7 @@ impl Leader {
         if self.stage != Stage::Serving || !self.scripts.is_idle() {
             return Some(txn);
         }
-        let serves_all = txn.key_names().all(|key| self.serves_key(key));
+        let serves_all = txn.keys().all(|(db, key)| self.serves_key(db, key));
         let Some(scripts) = txn.scripts.as_deref().filter(|_| serves_all) else {
             // A key's slot is in another group, and a script would fail for that. Without an outcome, the log rejects
             // the transaction, and its coordinator looks the slot up again.

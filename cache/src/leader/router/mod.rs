@@ -33,7 +33,6 @@ pub(crate) use self::members::Node;
 use crate::leader::local::{Effect, Leader};
 use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings};
 use crate::model::partition::{Layout, Ownership, Phase, Routing};
-use crate::slot;
 
 /// This member's view of the groups: their leaders, their slots, and the leader or the link for each.
 #[derive(Debug)]
@@ -207,8 +206,8 @@ impl Router {
         self.link_bytes = self.groups().flat_map(|group| self.by_group[group].links()).map(Link::buffered_bytes).sum();
     }
 
-    pub(crate) fn group_of(&self, key: &[u8]) -> GroupId {
-        self.layout.map.sole_group().unwrap_or_else(|| self.layout.map.group_of(slot(key)))
+    pub(crate) fn group_of(&self, db: u8, key: &[u8]) -> GroupId {
+        self.layout.map.group_of_key(db, key)
     }
 
     pub(crate) fn with_leader(&mut self, group: GroupId, work: impl FnOnce(&mut Leader, &Reading)) {

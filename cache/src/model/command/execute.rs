@@ -4,6 +4,7 @@
 //! all commands share, and then calls the handler from the command table. It rejects new data above the memory limit,
 //! and keys of another group.
 
+use super::reach::swapped_databases;
 use super::slot_stats::parse_slot;
 use super::{Command, Flags};
 use crate::model::error::Error;
@@ -47,7 +48,8 @@ impl Keyspace {
             return Outcome::Done;
         };
 
-        if !self.has_all_slots() && self.reaches_other_group(call) {
+        // A request is routed by the keys that it names, which misses the patterns of `SORT`.
+        if self.share.slots.as_ref().is_some_and(|slots| slots.lacks_keys_of(call.db, call.command, call.args)) {
             out.error(Error::OTHER_GROUP);
             return Outcome::Done;
         }
@@ -95,30 +97,39 @@ impl Keyspace {
             _ => out.error("ERR Invalid slot or number of keys"),
         }
     }
-
-    /// Whether the command could touch keys of another group. A request is routed by the keys that it names. That
-    /// misses a script's commands on undeclared keys, the patterns of `SORT`, and a `SWAPDB` in a script, which would
-    /// swap only this group's keys.
-    fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
-        command.keys(args).any(|key| self.is_foreign(db, key))
-            || command.option_with_key_pattern(args).is_some()
-            || (self.in_script && command.name == "swapdb")
-    }
 }
 
 impl SlotSet {
-    /// Whether the command reached the right group, if that has only these slots.
+    /// Whether the command names a key that is not in the set, or needs a whole database that is not. `db` is selected.
+    pub(crate) fn lacks_keys_of(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        if command.name == "swapdb" {
+            return swapped_databases(args).any(|db| !self.has_all_of(db));
+        }
+        !self.contains_keys_of(db, command, args)
+            || (command.option_with_key_pattern(args).is_some() && !self.has_all_of(db))
+    }
+
+    fn contains_keys_of(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        command.keys_with_databases(db, args).all(|(db, key)| self.contains_key(db, key))
+    }
+
+    /// Whether the command reached the right group, if that has only these keys. `db` is selected.
     ///
     /// `digest` is a hash of the slots that the sender expects here. A command such as `DBSIZE` goes to every group. Each
     /// must have the expected slots, or keys would be missed or counted twice.
-    pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
+    pub(crate) fn serves_command(&self, db: u8, command: &Command, args: &[&[u8]], digest: u64) -> bool {
         match args {
+            _ if command.name == "flushall" => digest == self.digest(),
+            _ if command.name == "swapdb" => !self.lacks_keys_of(db, command, args),
+            _ if db != self.database() && (command.spans_slots() || command.name.ends_with("keysinslot")) => {
+                self.has_all_of(db) && digest == Self::DIGEST_OF_ALL
+            }
             _ if command.spans_slots() => digest == self.digest(),
             [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
                 // Any group can reject an invalid slot.
                 parse_slot(slot).is_none_or(|slot| self.contains(slot))
             }
-            _ => command.keys(args).all(|key| self.contains_key(key)),
+            _ => self.contains_keys_of(db, command, args),
         }
     }
 }

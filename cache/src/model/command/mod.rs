@@ -11,6 +11,7 @@ mod execute;
 mod flags;
 mod keys;
 mod permissions;
+mod reach;
 mod server;
 mod slot_stats;
 
@@ -137,12 +138,12 @@ impl Command {
         )
     }
 
-    /// Whether the request works only while one group has several slots: those of its keys, or all. A command with one
-    /// key costs one comparison.
+    /// Whether the request works only while one group has several slots of the selected database: those of its keys, or
+    /// all. A command with one key costs one comparison.
     #[inline]
     pub(crate) fn needs_several_slots(&self, args: &[&[u8]]) -> bool {
         match self.keys {
-            Keys::Range(0, ..) => self.name == "swapdb",
+            Keys::Range(0, ..) => false,
             Keys::Range(first, last, _) if first == last => false,
             // `WATCH` asks each group for its own keys.
             _ if !self.is_data() && !self.runs_script() => false,

@@ -60,7 +60,7 @@ impl ExportStream {
     /// Queues the key for the next pass, if it is in one of the slots.
     pub(super) fn resend(&mut self, db: u8, key: &[u8]) {
         // Databases from `DATABASES` on are internal. Their keys belong to no slot, and are never sent.
-        if !self.has_failed() && db < DATABASES && self.slots.contains_key(key) {
+        if !self.has_failed() && db < DATABASES && self.slots.contains_key(db, key) {
             self.changed.insert((db, key.to_vec()));
         }
     }

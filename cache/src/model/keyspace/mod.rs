@@ -158,6 +158,9 @@ pub struct DatabaseStats {
     pub keys: u64,
     /// Keys that have a deadline.
     pub expires: u64,
+    /// The database's part of [`Stats::used_bytes`].
+    #[serde(skip)]
+    pub bytes: u64,
 }
 
 /// A key as `WATCH` saw it.
@@ -348,7 +351,11 @@ impl Keyspace {
 
     /// Returns current sizes, and event counts since the last reset.
     pub fn stats(&self) -> Stats {
-        let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.accounting.volatile[db] };
+        let of = |db| DatabaseStats {
+            keys: self.databases[db].len() as u64,
+            expires: self.accounting.volatile[db],
+            bytes: self.database_bytes(db),
+        };
         Stats {
             used_bytes: self.used_bytes(),
             mark_bytes: self.accounting.marks.used_bytes() as u64,
@@ -536,9 +543,8 @@ impl Keyspace {
     /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
     /// so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
-        let may_have_orphans = self.share.orphans_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
-        !may_have_orphans && is_large
+        is_large && !self.may_have_orphans(db)
     }
 
     /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small

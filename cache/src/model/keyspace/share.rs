@@ -1,4 +1,4 @@
-//! The hash slots that a keyspace serves: its share.
+//! The keys that a keyspace serves: its share. Group 0 has all databases but the sharded one, besides its slots of that.
 //!
 //! In a migration, keys travel to another group as a stream of chunks. The receiver then calls `acquire`, and the
 //! sender calls `delete_orphans` until its copies are gone.
@@ -15,7 +15,7 @@ use crate::model::table::Item;
 
 #[derive(Debug, Default)]
 pub(crate) struct Share {
-    /// The slots that are served. `None` represents all.
+    /// The keys that are served. `None` represents all keys of all databases.
     pub(crate) slots: Option<SlotSet>,
     /// Where garbage collection continues. `Some(0)` means that any key may be an orphan, and `None` that none is.
     pub(crate) orphans_from: Option<Position>,
@@ -75,17 +75,13 @@ impl Keyspace {
         self.accounting.change_all_versions();
     }
 
-    #[inline]
-    pub(crate) fn has_all_slots(&self) -> bool {
-        self.share.slots.is_none()
-    }
-
-    pub(crate) fn serves_key(&self, key: &[u8]) -> bool {
-        self.share.slots.as_ref().is_none_or(|slots| slots.contains_key(key))
-    }
-
     pub(crate) fn is_orphan(&self, db: u8, entry: &Entry) -> bool {
         self.share.orphans_from.is_some() && self.is_foreign(db, entry.name())
+    }
+
+    /// Whether the database's table may have orphans. Commands on a whole database are slower then.
+    pub(crate) fn may_have_orphans(&self, db: u8) -> bool {
+        self.share.orphans_from.is_some() && self.share.slots.as_ref().is_some_and(|slots| !slots.has_all_of(db))
     }
 
     /// Whether [`Self::delete_orphans`] has work. While a stream arrives, the orphan keys are its keys and must stay.
@@ -108,15 +104,15 @@ impl Keyspace {
 
     /// Returns the orphan keys that the next [`Self::delete_orphans`] would delete.
     pub(crate) fn next_orphans(&self) -> Option<Page<'_>> {
-        let mut page = self.page_at(self.share.orphans_from?);
+        let mut page = self.page_at(self.share.orphans_from?, |db| self.may_have_orphans(db));
         page.entries.retain(|entry| self.is_orphan(page.db, entry));
         Some(page)
     }
 
-    /// Returns the next entries from this position on. It skips empty databases.
-    pub(super) fn page_at(&self, position: Position) -> Page<'_> {
-        let mut databases =
-            (0..DATABASES).filter(|db| u64::from(*db) >= position >> 32 && self.databases[*db].len() > 0);
+    /// Returns the next entries from this position on. It skips the databases that are empty or not wanted.
+    pub(super) fn page_at(&self, position: Position, is_wanted: impl Fn(u8) -> bool) -> Page<'_> {
+        let later = (0..DATABASES).filter(|db| u64::from(*db) >= position >> 32);
+        let mut databases = later.filter(|db| self.databases[*db].len() > 0 && is_wanted(*db));
         let Some(db) = databases.next() else { return Page::default() };
         let start = u64::from(db) << 32;
         let (entries, cursor) = self.databases[db].scan(position.saturating_sub(start) as u32, PAGE_KEYS);
@@ -135,7 +131,7 @@ impl Keyspace {
 
     /// Whether the key belongs to another group. The hidden databases of scripts are outside the slots.
     pub(crate) fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
-        db < DATABASES && !self.serves_key(key)
+        self.share.slots.as_ref().is_some_and(|slots| !slots.contains_key(db, key))
     }
 }
 

@@ -73,7 +73,7 @@ impl Keyspace {
         // The first pass begins at position 0. Without slots there is nothing to scan.
         let scan_from = (slots.count() > 0).then_some(0);
         // The scan of the tables would miss the marks of missing keys.
-        let marked = self.accounting.marks.keys().filter(|(_, key)| slots.contains_key(key));
+        let marked = self.accounting.marks.keys().filter(|(db, key)| slots.contains_key(*db, key));
         let changed: BTreeSet<_> = marked.map(|(db, key)| (db, key.to_vec())).collect();
         let changed_max =
             (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + changed.len() + NEW_KEYS_MAX;
@@ -200,8 +200,8 @@ impl Keyspace {
     /// Queues the next page of the first pass, or else the keys of the next pass.
     fn refill(&self, export_stream: &mut ExportStream) {
         if let Some(position) = export_stream.scan_from {
-            let Page { db, entries, next } = self.page_at(position);
-            let keys = entries.into_iter().map(Item::name).filter(|key| export_stream.slots.contains_key(key));
+            let Page { db, entries, next } = self.page_at(position, |db| export_stream.slots.has_part_of(db));
+            let keys = entries.into_iter().map(Item::name).filter(|key| export_stream.slots.contains_key(db, key));
             export_stream.queue = keys.map(|key| (db, key.to_vec())).collect();
             export_stream.scan_from = next;
         } else {

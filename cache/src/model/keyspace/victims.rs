@@ -74,7 +74,7 @@ impl Keyspace {
     pub(crate) fn evict(&mut self, Watch { db, key, version }: &Watch) {
         let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
         let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
-        if self.databases[db][place].version() == *version && self.serves_key(key) {
+        if self.databases[db][place].version() == *version && !self.is_foreign(db, key) {
             self.discard_evicted(db, place);
         }
     }

@@ -121,10 +121,10 @@ impl View<'_> {
 
     /// The number of keys, including expired ones that are not removed yet. O(keys) while slots move.
     pub(crate) fn count(&self) -> usize {
-        match self.keyspace.share.orphans_from {
-            None => self.table().len(),
-            Some(_) => self.table().iter().filter(|entry| !self.keyspace.is_orphan(self.number, entry)).count(),
+        if !self.keyspace.may_have_orphans(self.number) {
+            return self.table().len();
         }
+        self.table().iter().filter(|entry| !self.keyspace.is_orphan(self.number, entry)).count()
     }
 
     /// Looks a key up without counting an access.
@@ -507,7 +507,7 @@ impl View<'_> {
     /// Deletes all keys. O(keys), unless the database is [cleared lazily](Keyspace::clears_lazily).
     pub(crate) fn clear(&mut self) {
         let db = self.number;
-        if self.keyspace.is_speculating() && self.keyspace.share.orphans_from.is_none() {
+        if self.keyspace.is_speculating() && !self.keyspace.may_have_orphans(db) {
             return self.keyspace.clear_speculatively(db);
         }
         if self.keyspace.clears_lazily(db) {
@@ -520,7 +520,7 @@ impl View<'_> {
     pub(crate) fn swap_with(&mut self, other: u8) {
         let this = self.number;
         // A speculation has no orphan keys to leave in place: its caller rejects `SWAPDB` unless the group has all
-        // slots.
+        // keys of both databases.
         if self.keyspace.is_speculating() {
             self.keyspace.swap_speculatively(this, other);
         } else {

@@ -82,8 +82,9 @@ impl Layout {
         }
     }
 
-    pub(crate) fn is_all_in_first_group(&self) -> bool {
-        self.moving.is_none() && self.map.sole_group() == Some(GroupId(0))
+    /// Returns the database that has slots outside group 0, or is about to.
+    pub fn sharded_database(&self) -> Option<u8> {
+        self.moving.map(|_| self.map.database()).or_else(|| self.map.sharded_database())
     }
 
     /// The group that releases the moving slots.
@@ -154,9 +155,11 @@ impl Layout {
         if self.moving.is_some() {
             return None;
         }
-        let span = self.map.moves_to(goal).next()?;
+        // The database can change only while group 0 has all slots. If the goal names another, they return there first.
+        let database = self.map.sharded_database().unwrap_or_else(|| goal.database());
+        let span = self.map.moves_to(goal.of_database(database)).next()?;
         let source = self.map.group_of(*span.slots().start()).0;
-        Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source })
+        Some(Self { version: self.version + 1, map: self.map.with_database(database), moving: Some(span), source })
     }
 
     /// Returns the layout that a data group must log to agree with this one, if `own`, its last, lacks a step. That happens
@@ -195,9 +198,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn all_slots_return_to_group_0_before_another_database_is_sharded() {
+        let first = SlotMap::default().with_database(3).spread(&[2000, 2001].map(GroupId));
+        let second = first.with_database(5);
+        let mut layout = Layout { map: first, ..Layout::default() };
+        while let Some(next) = layout.plan(&second).or_else(|| layout.moving.map(|_| layout.next())) {
+            assert!(next.map.database() == layout.map.database() || layout.sharded_database().is_none());
+            layout = next;
+        }
+        assert_eq!(layout.map, second);
+    }
+
+    #[test]
     fn only_a_group_that_has_lost_entries_misses_a_layout_and_one_repairs_it() {
         let groups = [2000, 2001, 2002].map(GroupId);
-        let spread = SlotMap::default().spread(&groups);
+        let spread = SlotMap::default().with_database(8).spread(&groups);
         let mut layout = Layout::default();
         let mut logged = groups.map(|_| Layout::default());
         for goal in [spread.clone(), spread.spread(&[GroupId(2001)])] {

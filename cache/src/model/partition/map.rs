@@ -1,7 +1,7 @@
 //! Maps and sets of slots. Both are sorted lists of ranges.
 //!
-//! A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys by it, and it is part of every
-//! group's replicated state. A [`SlotSet`] is one group's part.
+//! A [`SlotMap`] names the sharded database, and says which group has each of its 16,384 hash slots. Members route keys
+//! by it, and it is part of every group's replicated state. A [`SlotSet`] is one group's part.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -9,14 +9,17 @@ use std::ops::RangeInclusive;
 use triune_transport::GroupId;
 
 use crate::model::hash::Hasher;
-use crate::{SLOTS, slot};
+use crate::{DATABASES, SLOTS, slot};
 
-/// Assigns a group to every slot. The default assigns all to group 0.
+/// Assigns a group to every slot of one database. The default assigns all to group 0.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SlotMap {
     /// Either empty, or all slots in order. Neighbours have different groups.
     #[prost(message, repeated, tag = "1")]
     spans: Vec<Span>,
+    /// The database that the slots divide. It makes no difference while all of them are in group 0.
+    #[prost(uint32, tag = "2")]
+    database: u32,
 }
 
 /// Consecutive slots and their group.
@@ -30,11 +33,47 @@ pub struct Span {
     group: u32,
 }
 
-/// Some of the slots.
+/// The keys that one group serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SlotSet(Vec<RangeInclusive<u16>>);
+pub(crate) struct SlotSet {
+    ranges: Vec<RangeInclusive<u16>>,
+    /// The database that `ranges` apply to.
+    database: u8,
+    /// Whether the set has all keys of the other databases, as that of group 0 does. Otherwise it has none.
+    has_other_databases: bool,
+}
 
 impl SlotMap {
+    /// Returns the database that the slots divide.
+    #[inline]
+    pub const fn database(&self) -> u8 {
+        self.database as u8
+    }
+
+    /// Returns [the database](Self::database) if any of its slots is outside group 0.
+    #[inline]
+    pub fn sharded_database(&self) -> Option<u8> {
+        (self.sole_group() != Some(GroupId(0))).then(|| self.database())
+    }
+
+    /// Returns the same assignment for the slots of another database.
+    #[must_use]
+    pub fn with_database(&self, db: u8) -> Self {
+        Self { database: db.into(), spans: self.spans.clone() }
+    }
+
+    /// Returns the map by which the keys of `db` are routed: this one, or one that has all slots in group 0.
+    #[inline]
+    pub(crate) fn of_database(&self, db: u8) -> &Self {
+        if db == self.database() { self } else { &UNSHARDED }
+    }
+
+    /// Returns the group that has this key.
+    pub fn group_of_key(&self, db: u8, key: &[u8]) -> GroupId {
+        let map = self.of_database(db);
+        map.sole_group().unwrap_or_else(|| map.group_of(slot(key)))
+    }
+
     /// Returns the group that has this slot. O(log spans).
     pub fn group_of(&self, slot: u16) -> GroupId {
         self.span_of(slot.into()).unwrap_or(&EVERYTHING).group()
@@ -59,7 +98,13 @@ impl SlotMap {
 
     /// Returns the slots of one group. O(spans).
     pub(crate) fn slots_of(&self, group: GroupId) -> SlotSet {
-        SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
+        let ranges = Vec::from_iter(self.spans().iter().filter(|span| span.group() == group).map(Span::slots));
+        let has_other_databases = group == GroupId(0);
+        // All sets without keys must be equal, whichever database their maps name.
+        if ranges.is_empty() && !has_other_databases {
+            return SlotSet::default();
+        }
+        SlotSet { ranges, database: self.database(), has_other_databases }
     }
 
     /// Returns the group's weight. The groups share `maxmemory` in proportion to their weights.
@@ -76,10 +121,10 @@ impl SlotMap {
         self.spans.is_empty()
     }
 
-    /// Whether the spans cover all slots without a gap or an overlap.
+    /// Whether the database exists, and the spans cover all slots without a gap or an overlap.
     pub(crate) fn is_valid(&self) -> bool {
         let follow = |next, span: &Span| (span.is_valid() && span.first == next).then(|| span.last + 1);
-        self.spans().iter().try_fold(0, follow) == Some(SLOTS.into())
+        self.database < DATABASES.into() && self.spans().iter().try_fold(0, follow) == Some(SLOTS.into())
     }
 
     /// Returns the map in which the slots of `new` belong to its group.
@@ -89,7 +134,7 @@ impl SlotMap {
         let after = self.spans().iter().filter(|old| old.last > new.last);
         let before = before.map(|old| Span { last: old.last.min(new.first - 1), ..*old });
         let after = after.map(|old| Span { first: old.first.max(new.last + 1), ..*old });
-        Self::joined(before.chain([new]).chain(after).collect())
+        self.joined(before.chain([new]).chain(after).collect())
     }
 
     /// Returns the map in which each of `groups` has an equal share, and as few slots as possible have moved. Without any
@@ -126,7 +171,7 @@ impl SlotMap {
             }
         }
         spans.sort_by_key(|span| span.first);
-        Self::joined(spans)
+        self.joined(spans)
     }
 
     /// Returns the slots that `goal` gives to another group, each span with its new group. A span ends at every
@@ -145,8 +190,8 @@ impl SlotMap {
         self.spans().get(self.spans().partition_point(|span| span.last < slot))
     }
 
-    /// Builds a map from sorted spans, and merges neighbours of the same group.
-    fn joined(spans: Vec<Span>) -> Self {
+    /// Builds a map of the same database from sorted spans, and merges neighbours of the same group.
+    fn joined(&self, spans: Vec<Span>) -> Self {
         let mut joined: Vec<Span> = Vec::with_capacity(spans.len());
         for span in spans {
             match joined.last_mut() {
@@ -154,7 +199,7 @@ impl SlotMap {
                 _ => joined.push(span),
             }
         }
-        Self { spans: joined }
+        Self { spans: joined, database: self.database }
     }
 }
 
@@ -180,51 +225,69 @@ impl Span {
     }
 }
 
-impl From<Span> for SlotSet {
-    fn from(span: Span) -> Self {
-        Self(vec![span.slots()])
-    }
-}
-
 impl SlotSet {
-    /// Returns `None` if the set has all slots, which is the form in which checks of keys can skip the hashing.
+    /// Creates the set of some slots of one database.
+    pub(crate) fn of_span(database: u8, span: Span) -> Self {
+        Self { ranges: vec![span.slots()], database, has_other_databases: false }
+    }
+
+    /// Returns `None` if the set has all keys of all databases. Checks of keys can skip the hashing in that form.
     pub(crate) fn unless_all(self) -> Option<Self> {
-        (self.count() < usize::from(SLOTS)).then_some(self)
+        (!self.has_other_databases || self.count() < usize::from(SLOTS)).then_some(self)
     }
 
     /// The [digest](Self::digest) of the set of all slots.
     pub(crate) const DIGEST_OF_ALL: u64 = 0;
 
     pub(crate) fn all() -> Self {
-        EVERYTHING.into()
+        UNSHARDED.slots_of(GroupId(0))
     }
 
     pub(crate) fn includes(&self, other: &Self) -> bool {
-        other.0.iter().all(|part| self.range_of(*part.start()).is_some_and(|range| range.contains(part.end())))
+        other.ranges.iter().all(|part| self.range_of(*part.start()).is_some_and(|range| range.contains(part.end())))
     }
 
     fn range_of(&self, slot: u16) -> Option<&RangeInclusive<u16>> {
-        self.0.get(self.0.partition_point(|range| *range.end() < slot)).filter(|range| range.contains(&slot))
+        self.ranges.get(self.ranges.partition_point(|range| *range.end() < slot)).filter(|range| range.contains(&slot))
     }
 
     pub(crate) fn contains(&self, slot: u16) -> bool {
         self.range_of(slot).is_some()
     }
 
-    /// Whether the key's slot is in the set.
-    pub(crate) fn contains_key(&self, key: &[u8]) -> bool {
-        self.contains(slot(key))
+    /// Whether the set has this key. The hidden databases of scripts belong to no slot, and every group has its own.
+    pub(crate) fn contains_key(&self, db: u8, key: &[u8]) -> bool {
+        if db == self.database { self.contains(slot(key)) } else { self.has_other_databases || db >= DATABASES }
+    }
+
+    /// The database that the slots divide.
+    pub(crate) const fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// Whether the set has every key of the database.
+    pub(crate) fn has_all_of(&self, db: u8) -> bool {
+        if db == self.database {
+            self.count() == usize::from(SLOTS)
+        } else {
+            self.has_other_databases || db >= DATABASES
+        }
+    }
+
+    /// Whether the set has any slot of the database.
+    pub(crate) fn has_part_of(&self, db: u8) -> bool {
+        if db == self.database { !self.ranges.is_empty() } else { self.has_other_databases }
     }
 
     /// Returns the number of slots.
     pub(crate) fn count(&self) -> usize {
-        self.0.iter().map(ExactSizeIterator::len).sum()
+        self.ranges.iter().map(ExactSizeIterator::len).sum()
     }
 
     /// Returns a hash that is equal for equal sets, and 0 for the set of all slots. A command on all keys carries it,
     /// so that the group can check that it has the slots that the sender expects.
     pub(crate) fn digest(&self) -> u64 {
-        let bounds = self.0.iter().flat_map(|range| [range.start(), range.end()]);
+        let bounds = self.ranges.iter().flat_map(|range| [range.start(), range.end()]);
         let chain = |digest, bound: &u16| Hasher(digest).long(&bound.to_le_bytes());
         if self.count() == usize::from(SLOTS) { 0 } else { bounds.fold(1, chain) }
     }
@@ -237,6 +300,7 @@ const FEW_SLOTS: u64 = 32;
 /// No group has this number or a higher one.
 pub(crate) const GROUP_LIMIT: u32 = 1 << 12;
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
+static UNSHARDED: SlotMap = SlotMap { spans: Vec::new(), database: 0 };
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,8 @@
 //! Which group holds which slots, and the logged steps that move them.
 //!
-//! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a goal,
-//! and the cluster approaches it by moving one [`Span`] at a time from a source group to a target group.
+//! One database is sharded. Each of its keys belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to
+//! a group. The other databases are always in group 0. Operators set a goal, and the cluster approaches it by moving one
+//! [`Span`] at a time from a source group to a target group.
 //!
 //! A move is a sequence of [`Layout`]s. Each is written to the log of one group, after the one before it has committed.
 //! The keys are copied while the source still serves them, and the rest is those that changed meanwhile. During garbage

@@ -111,24 +111,36 @@ impl Batch {
             return self.slots_digest == SlotSet::DIGEST_OF_ALL;
         };
 
-        let mut parser = Parser::default();
+        // Each section starts in a database of its own. A batch without sections has all commands in `rest`.
         let mut rest = &*self.commands;
-        let mut db = self.db as u8;
-        while let Ok(Some(args)) = parser.parse(rest) {
+        for section in &self.sections {
+            let (commands, later) = rest.split_at(section.command_bytes.min(rest.len() as u64) as usize);
+            if !self.are_served(slots, section.db, commands) {
+                return false;
+            }
+            rest = later;
+        }
+        let is_served = |watch: &Watch| u8::try_from(watch.db).ok().is_none_or(|db| slots.contains_key(db, &watch.key));
+        self.are_served(slots, self.db, rest) && self.watched_and_read_keys().all(is_served)
+    }
+
+    /// Whether a group with these `slots` may run some of the batch's `commands`, which start in the database `db`.
+    fn are_served(&self, slots: &SlotSet, db: u32, mut commands: &[u8]) -> bool {
+        let mut parser = Parser::default();
+        let mut db = self.database(db.into()).unwrap_or(0);
+        while let Ok(Some(args)) = parser.parse(commands) {
             match Command::resolve(&args) {
                 Ok(command) if command.name == "select" => {
-                    db = args.last().and_then(|db| self.database(parse_int(db)?)).unwrap_or(0)
+                    db = args.last().and_then(|db| self.database(parse_int(db)?)).unwrap_or(db)
                 }
-                // These need no check. In a script, a command on all keys covers only this group, and the hidden
-                // databases belong to no slot.
-                Ok(command) if self.read_set.is_some() && (command.spans_slots() || db >= DATABASES) => {}
-                Ok(command) if !slots.serves_command(command, &args, self.slots_digest) => return false,
+                // In a script, a command on all keys covers only this group, and the read set has its slots.
+                Ok(command) if self.read_set.is_some() && command.spans_slots() => {}
+                Ok(command) if !slots.serves_command(db, command, &args, self.slots_digest) => return false,
                 _ => {}
             }
-            rest = rest.split_at(args.consumed).1;
+            commands = commands.split_at(args.consumed).1;
         }
-
-        self.watched_and_read_keys().all(|watch| watch.db >= DATABASES.into() || slots.contains_key(&watch.key))
+        true
     }
 
     /// Iterates over the keys that the batch uses outside its commands: those of scripts, and the watched ones.

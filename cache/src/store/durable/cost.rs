@@ -221,7 +221,7 @@ impl<'a> Estimate<'a> {
             CostClass::KeysInSlot => self.own_keys().cost(ELEMENT),
             CostClass::SlotStats => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             // During a slot migration the database also has keys of other groups, which these commands must skip.
-            CostClass::CountKeys | CostClass::RandomKey if self.keyspace.share.orphans_from.is_some() => {
+            CostClass::CountKeys | CostClass::RandomKey if self.keyspace.may_have_orphans(self.call.db) => {
                 self.own_keys().cost(ELEMENT)
             }
             // `RANDOMKEY` skips expired keys individually.

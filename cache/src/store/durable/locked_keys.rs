@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::{Batch, Durable, Stamp};
 use crate::model::partition::{Layout, SlotSet};
+use crate::model::slot::slot;
 
 /// The locked keys by name. A name is locked in every database, because `MOVE` and `COPY` reach into a second one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +61,7 @@ impl LockedKeys {
     }
 
     fn are_within(&self, slots: &SlotSet) -> bool {
-        self.names.iter().all(|key| slots.contains_key(key))
+        self.names.iter().all(|key| slots.contains(slot(key)))
     }
 }
 

@@ -301,7 +301,7 @@ impl Durable {
 
     /// Returns the versions for `WATCH`, or `None` if a key is in another group or is locked.
     pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
-        let is_free = |key: &[u8]| self.keyspace.serves_key(key) && !self.locked_keys.contains(key);
+        let is_free = |key: &[u8]| !self.keyspace.is_foreign(db, key) && !self.locked_keys.contains(key);
         keys.iter().map(|key| is_free(key).then(|| self.keyspace.version(db, key, self.clock_ms()))).collect()
     }
 

@@ -19,7 +19,7 @@ use super::cost::removal_cost;
 use super::{Durable, ReplyPolicy, Stamp};
 use crate::model::error::FormatError;
 use crate::model::keyspace::{ExportPhase, ImportStream, Keyspace};
-use crate::model::partition::{Export, Import, Layout, Ownership, Phase, Step, StepResult};
+use crate::model::partition::{Export, Import, Layout, Ownership, Phase, SlotSet, Step, StepResult};
 
 /// The contents of the rows, as they were last taken or loaded. Only what differs from them is written.
 #[derive(Debug, Default)]
@@ -139,7 +139,10 @@ impl Durable {
     fn export(&mut self, &Export { stream, slots, move_number }: &Export) -> StepResult {
         let chunk = match slots {
             // Only the first export of a stream names the slots.
-            Some(span) => Some(self.keyspace.begin_export(stream, span.into())),
+            Some(span) => {
+                let slots = SlotSet::of_span(self.ownership.layout.map.database(), span);
+                Some(self.keyspace.begin_export(stream, slots))
+            }
             None => {
                 let is_released = self.ownership.layout.is_at(move_number, Phase::Released);
                 let phase = if is_released { ExportPhase::Final } else { ExportPhase::Live };

@@ -79,7 +79,7 @@ pub use participant::{CurrentMaxMemory, Forwarder};
 pub use permissions::rules_of;
 use prepared::{PreparedLocks, Uncollected};
 pub use size::KeyspaceSize;
-pub(crate) use size::ReplicaSizes;
+pub(crate) use size::{DatabaseSizes, ReplicaSizes};
 
 /// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
@@ -517,6 +517,9 @@ impl Diagnostics for CacheStore {
     fn report(&self, status: &mut Status) {
         status.reports.entry::<ReplicaSizes>().0.insert(self.group.0, self.size());
         let stats = self.stats();
+        if self.group == FIRST_GROUP {
+            *status.reports.entry::<DatabaseSizes>() = stats.into();
+        }
         let report: &mut Report = status.reports.entry();
         self.prepared.report(report);
         report.keys += self.size().keys;

@@ -20,8 +20,7 @@ use triune_txn::global::{self, Branch, ForwardedCall, Participant, Shares, Split
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, rejection};
 use crate::model::partition::{Routing, SlotMap};
-use crate::slot;
-use crate::store::txn::{Prepare, Step, StepResult, Txn, TxnError};
+use crate::store::txn::{Prepare, Step, StepResult, Txn, TxnError, group_of};
 
 impl Participant for Txn {
     type Step = Step;
@@ -44,6 +43,12 @@ impl Participant for Txn {
         if let CacheReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
     }
 
+    fn is_spread(&self, member_client: &MemberClient) -> bool {
+        let forwarder = member_client.extension::<Arc<dyn Forwarder>>();
+        let sharded = forwarder.and_then(|forwarder| forwarder.sharded_database());
+        sharded.is_some_and(|sharded| self.databases().any(|db| db == u32::from(sharded)))
+    }
+
     async fn before_commit(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {
         if let Some(CurrentMaxMemory(bytes)) = member_client.extension() {
             self.bytes_max = bytes.load(Ordering::Relaxed);
@@ -59,8 +64,8 @@ pub struct CurrentMaxMemory(pub(crate) Arc<AtomicU64>);
 /// The way to the leaders of data groups. The member's Redis service has the links to them, and adds an `Arc<dyn Forwarder>`
 /// to the `MemberClient` as an extension.
 pub trait Forwarder: Send + Sync {
-    /// See [`Splitter::is_spread`].
-    fn is_spread(&self) -> bool;
+    /// Returns the database that has keys outside group 0, as far as this member knows.
+    fn sharded_database(&self) -> Option<u8>;
 
     /// See [`Splitter::forward`].
     fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall;
@@ -92,10 +97,6 @@ impl Splitter for BySlot {
         Ok(Box::new(SlotShares::new(txn.clone(), &routing).map_err(rejection)?))
     }
 
-    fn is_spread(&self, member_client: &MemberClient) -> bool {
-        member_client.extension::<Arc<dyn Forwarder>>().is_some_and(|forwarder| forwarder.is_spread())
-    }
-
     fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall {
         match member_client.extension::<Arc<dyn Forwarder>>() {
             Some(forwarder) => forwarder.forward(member_client, call, timeout),
@@ -118,10 +119,10 @@ impl SlotShares {
         let mut all = Self { shares: BTreeMap::new(), success: Vec::new(), failure: Vec::new() };
 
         for compare in compares {
-            all.shares.entry(map.group_of(slot(compare.key()))).or_insert_with(blank).compares.push(compare);
+            all.shares.entry(compare.group(map)).or_insert_with(blank).compares.push(compare);
         }
         for watch in watches {
-            all.shares.entry(map.group_of(slot(&watch.key))).or_insert_with(blank).watches.push(watch);
+            all.shares.entry(group_of(map, watch.db, &watch.key)).or_insert_with(blank).watches.push(watch);
         }
         all.success = all.distribute(Branch::Success, success, map, &txn)?;
         all.failure = all.distribute(Branch::Failure, failure, map, &txn)?;

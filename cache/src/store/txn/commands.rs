@@ -6,14 +6,13 @@
 use bytes::Bytes;
 use triune_transport::GroupId;
 
-use super::{Step, StepResult, Txn, TxnError};
+use super::{Step, StepResult, Txn, TxnError, database, group_of};
 use crate::model::command::{Command, slices};
 use crate::model::databases::DATABASES;
 use crate::model::error::Error;
 use crate::model::number::parse_int;
-use crate::model::partition::SlotMap;
+use crate::model::partition::{SlotMap, SlotSet};
 use crate::model::resp::{Protocol, Writer, encode_request};
-use crate::model::slot::slot;
 use crate::store::durable::Batch;
 
 impl Step {
@@ -70,17 +69,17 @@ impl Step {
     /// several groups.
     ///
     /// # Errors
-    /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
+    /// [`TxnError::SpansGroups`] if it can reach keys of the sharded database that it does not name.
     /// [`TxnError::StepAcrossGroups`] if any other command, or a script, names keys of several groups.
     pub fn split(&self, map: &SlotMap) -> Result<Vec<(GroupId, Self)>, TxnError> {
         let request = self.request();
-        if request.as_ref().is_some_and(|(command, args)| command.reaches_any_key(args))
-            && map.sole_group() != Some(GroupId(0))
-        {
+        if map.sharded_database().is_some_and(|sharded| self.reaches_any_key_of(sharded)) {
             return Err(TxnError::SpansGroups);
         }
 
-        let mut groups = self.keys().map(|key| map.group_of(slot(key)));
+        let destination = request.as_ref().and_then(|(command, args)| command.destination(args));
+        let destination = destination.map(|(db, key)| map.group_of_key(db, key));
+        let mut groups = self.keys().map(|key| group_of(map, self.db, key)).chain(destination);
         let first = groups.next().unwrap_or(GroupId(0));
         if groups.all(|group| group == first) {
             return Ok(vec![(first, self.clone())]);
@@ -90,7 +89,7 @@ impl Step {
         let (name, operands) = self.args.split_at(1);
         let part = |operands: &[Bytes]| {
             let step = Self { db: self.db, args: [name, operands].concat(), ..Self::default() };
-            Some((map.group_of(slot(operands.first()?)), step))
+            Some((group_of(map, self.db, operands.first()?), step))
         };
         Ok(operands.chunks(args_per_key).filter_map(part).collect())
     }
@@ -149,6 +148,12 @@ impl Step {
         StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
     }
 
+    /// Whether the step can use keys of the database `other` that it does not name.
+    fn reaches_any_key_of(&self, other: u8) -> bool {
+        let request = self.request().zip(database(self.db));
+        request.is_some_and(|((command, args), db)| command.reaches_any_key_of(other, db, &args))
+    }
+
     pub(super) fn is_command(&self) -> bool {
         !self.args.is_empty()
     }
@@ -186,16 +191,20 @@ impl Command {
 
 impl Txn {
     /// Rejects the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
-    /// compares does not hide such a mistake.
-    pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
+    /// compares does not hide such a mistake. The group has these `slots`, or all keys for `None`.
+    pub(super) fn check_commands(&self, slots: Option<&SlotSet>) -> Result<(), TxnError> {
         let without_speculation = if self.scripts.is_some() { &[][..] } else { &self.success };
         if without_speculation.iter().chain(&self.failure).any(Step::is_script) {
             return Err(TxnError::ScriptNotAllowed);
         }
+        let Some(slots) = slots else { return Ok(()) };
         for step in self.all_steps().filter(|step| !step.is_publish()) {
-            let Some((command, args)) = step.request() else { continue };
-            if !has_all_slots && command.reaches_any_key(&args) {
+            let Some(((command, args), db)) = step.request().zip(database(step.db)) else { continue };
+            if command.reaches_any_key_of(slots.database(), db, &args) {
                 return Err(TxnError::SpansGroups);
+            }
+            if !slots.serves_command(db, command, &args, SlotSet::DIGEST_OF_ALL) {
+                return Err(TxnError::OtherGroup);
             }
         }
         Ok(())

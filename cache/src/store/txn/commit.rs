@@ -123,8 +123,9 @@ impl Durable {
         }
 
         let keyspace = self.keyspace();
-        txn.check_commands(keyspace.has_all_slots())?;
-        if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.serves_key(key)) {
+        let slots = keyspace.share.slots.as_ref();
+        txn.check_commands(slots)?;
+        if slots.is_some_and(|slots| !txn.keys().all(|(db, key)| slots.contains_key(db, key))) {
             return Err(TxnError::OtherGroup);
         }
         self.check_scripts(txn, succeeded, now_ms)?;

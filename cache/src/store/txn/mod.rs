@@ -26,6 +26,7 @@ use crate::model::command::Flags;
 use crate::model::databases::DATABASES;
 use crate::model::error::Error;
 use crate::model::keyspace::{Entry, Freshness};
+use crate::model::partition::SlotMap;
 
 /// Identifies a transaction. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -274,7 +275,8 @@ impl Txn {
         compared.chain(watched).chain(steps).chain(self.keys_of_scripts())
     }
 
-    fn databases(&self) -> impl Iterator<Item = u32> {
+    /// Iterates over the databases of the compares, the watches and the steps. A database may repeat.
+    pub(crate) fn databases(&self) -> impl Iterator<Item = u32> {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
         let steps = self.all_steps().filter(|step| !step.is_publish()).map(|step| step.db);
         guards.chain(steps)
@@ -300,15 +302,20 @@ fn database(number: u32) -> Option<u8> {
     u8::try_from(number).ok().filter(|db| *db < DATABASES)
 }
 
+/// Returns the group that has a key. Group 0 rejects a database that does not exist.
+pub(crate) fn group_of(map: &SlotMap, db: u32, key: &[u8]) -> GroupId {
+    database(db).map_or(GroupId(0), |db| map.group_of_key(db, key))
+}
+
 impl Compare {
     /// Creates a condition. The tests for existence ignore `value`.
     pub fn new(db: u8, key: Bytes, test: Test, value: Bytes) -> Self {
         Self { db: db.into(), key, test: test.into(), value }
     }
 
-    /// Returns the key, which decides the group that evaluates the condition.
-    pub(crate) fn key(&self) -> &Bytes {
-        &self.key
+    /// Returns the group that evaluates the condition.
+    pub(crate) fn group(&self, map: &SlotMap) -> GroupId {
+        group_of(map, self.db, &self.key)
     }
 
     fn holds(&self, entry: Option<&Entry>) -> bool {

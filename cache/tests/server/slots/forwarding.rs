@@ -10,7 +10,10 @@ use crate::cluster::Conn;
 const GROUP: usize = 2;
 
 fn start(seed: u64) -> Simulation {
-    Simulation::new(seed, Settings { keyspace_events: "K$".parse().unwrap(), ..Settings::default() })
+    Simulation::new(
+        seed,
+        Settings { cluster_database: 8, keyspace_events: "K$".parse().unwrap(), ..Settings::default() },
+    )
 }
 
 fn connect(sim: &mut Simulation, member: usize) -> Conn {

@@ -1,5 +1,6 @@
 //! Slots in several groups. At the start, the keys `b`, `c` and `a` are in the groups 0, 1 and 2.
 
+mod databases;
 mod forwarding;
 mod pipelines;
 mod pubsub;
@@ -46,16 +47,15 @@ fn every_database_survives_a_crash_of_the_leader() {
 
 #[test]
 #[cfg(feature = "lua")]
-fn databases_0_and_1_show_no_receipts_and_move_with_their_slots() {
+fn a_database_shows_no_receipts_and_moves_with_its_slots() {
     let mut sim = Simulation::start(1, Settings::default());
     let conn = sim.connect(1, Mode::Standalone);
-    let script = "EVAL \"redis.call('select', 1) return redis.call('incr', KEYS[1])\" 1 a";
-    assert_eq!(sim.call(conn, &format!("SET a 7;{script}")), ":1");
+    let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 a";
+    assert_eq!(sim.call(conn, &format!("SET a 7;{script}")), ":8");
     move_all(&mut sim, 2);
     sim.restart(2);
-    assert_eq!(sim.call(conn, "GET a"), "$1 7");
-    assert_eq!(sim.call(conn, script), ":2");
-    assert_eq!(sim.call(conn, "SELECT 1;KEYS *"), "*1 $1 a");
+    assert_eq!(sim.call(conn, script), ":9");
+    assert_eq!(sim.call(conn, "KEYS *"), "*1 $1 a");
     sim.compare_replicas();
 }
 
@@ -111,7 +111,7 @@ fn marks_follow_their_slots_and_the_leadership() {
 fn the_standalone_port_covers_all_groups_and_rejects_to_mix_them() {
     let (mut sim, conn) = start();
     for commands in [
-        "MSET a 0 b 0",
+        "MSETNX a 0 b 0",
         "RENAME a b",
         "MULTI;DEL c;RENAME a b;EXEC",
         "MULTI;DEL c;EVAL return 2 a b;EXEC",

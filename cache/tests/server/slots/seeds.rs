@@ -33,7 +33,7 @@ fn moves_and_new_terms_of_the_same_leader_cause_no_miss() {
 
 #[test]
 fn a_move_survives_a_crash_of_any_party_in_any_phase() {
-    seeds().for_each(|seed| Run::new(seed).run(true));
+    seeds().for_each(|seed| [0, 1].into_iter().for_each(|db| Run::with_sharded(seed, db).run(true)));
 }
 
 /// A slot moves while the reply to `WATCH` is in flight, and both groups have the same version for the key.
@@ -76,7 +76,12 @@ enum Expect {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut sim = Simulation::new(seed, Settings::default());
+        Self::with_sharded(seed, 0)
+    }
+
+    /// The clients write to database 0, and count the keys of database 1.
+    fn with_sharded(seed: u64, cluster_database: u8) -> Self {
+        let mut sim = Simulation::new(seed, Settings { cluster_database, ..Settings::default() });
         let conn = sim.connect(0, Mode::Standalone);
         sim.call(conn, "SELECT 1");
         (0..12).for_each(|key| assert_eq!(sim.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));

@@ -107,10 +107,11 @@ impl ScriptHost for Member {
 }
 
 impl Simulation {
-    /// Returns when the slots have spread. Member *n* leads group *n*.
+    /// Returns when the slots of the cluster port's database have spread. Member *n* leads group *n*.
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
+        let goal = SlotMap::default().with_database(settings.cluster_database).spread(&[0, 1, 2].map(GroupId));
         let mut sim = Self::start(seed, settings);
-        let request = DurableRequest::Step(Step::SetGoal(SlotMap::default().spread(&[0, 1, 2].map(GroupId))));
+        let request = DurableRequest::Step(Step::SetGoal(goal));
         sim.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
         sim.until(|sim| sim.layout().map.sole_group().is_none() && sim.is_settled());
         sim

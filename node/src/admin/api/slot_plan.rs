@@ -1,7 +1,7 @@
 //! Predicts what a change of the slot map does to each member, and whether the keys fit. It is a pure function.
 //!
 //! Keys are not indexed by slot, so it assumes that a group's keys are spread evenly over its slots. They are on every
-//! member that stores the group.
+//! member that stores the group. The databases that are not sharded stay in group 0.
 //!
 //! The ranges move one at a time, and the source keeps a range until the target has all of it. So a member can need more
 //! memory on the way than at either end.
@@ -39,9 +39,13 @@ impl<'a> Migration<'a> {
     pub(super) fn new(groups: &'a Groups, polled: &'a [Member], map: &'a SlotMap, goal: &'a SlotMap) -> Self {
         let started = groups.members.iter().filter(|member| member.is_started);
         let mut migration = Self { groups, polled, map, goal, members: started.map(Holder::new).collect() };
+        let surveys = polled.iter().filter_map(|member| member.cache.as_ref());
+        let unsharded = surveys.map(|survey| survey.unsharded).max_by_key(|size| size.bytes).unwrap_or_default();
+        migration.change(0, unsharded, u64::saturating_add);
         let mut left = BTreeMap::new();
         for (group, count) in slots_by_group(map) {
-            let keys = migration.keys_of(group);
+            let staying = if group == 0 { unsharded } else { KeyspaceSize::default() };
+            let keys = combine(migration.keys_of(group), staying, u64::saturating_sub);
             migration.change(group, keys, u64::saturating_add);
             left.insert(group, (count, keys));
         }
@@ -80,6 +84,7 @@ impl<'a> Migration<'a> {
             memory_bytes_after: holder.after.bytes,
         };
         SlotPlan {
+            database: self.goal.database(),
             slots: self.map.moves_to(self.goal).map(|span| span.slots().len() as u64).sum(),
             new_groups: 0,
             before: self.holders_of(self.map),
@@ -282,6 +287,22 @@ mod tests {
         assert!(plan.members.iter().map(|it| it.memory_bytes_after).eq([8 << 20; 6]));
         assert_eq!((plan.before.groups, plan.before.members, plan.before.failures_tolerated), (vec![0], 6, 2));
         assert_eq!((plan.after.groups, plan.after.members, plan.after.failures_tolerated), (vec![2000, 2001], 6, 1));
+    }
+
+    #[test]
+    fn the_other_databases_stay_on_every_member() {
+        for (map, goal, before, after) in [(gathered(), halves(), 16384, 8192), (halves(), gathered(), 8192, 16384)] {
+            let mut cluster = Cluster::new(&map);
+            for n in 0..6 {
+                let survey = cluster.survey(n);
+                survey.unsharded = kib(1000);
+                survey.replicas.insert(0, combine(survey.replicas[&0], kib(1000), u64::saturating_add));
+            }
+            let plan = cluster.plan(&map, &goal);
+            assert!(
+                plan.members.iter().map(|it| (it.keys_before, it.keys_after)).eq([(before + 1000, after + 1000); 6])
+            );
+        }
     }
 
     #[test]

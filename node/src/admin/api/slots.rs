@@ -2,10 +2,13 @@
 //!
 //! A change makes [a plan](super::slot_plan), and then only sets the goal. The cluster migrates the slot ranges
 //! sequentially, and clients poll the list. A change that the cluster is already making is not logged again.
+//!
+//! The change that takes the first slots out of group 0 names the sharded database, and the map records it.
 
+use triune_cache::DATABASES;
 use triune_cache::internal::partition::{Ownership, SlotMap, Span, Step};
 use triune_cache::internal::store::{CacheReply, CacheStore, Op, Query};
-use triune_console::{Group, Groups};
+use triune_console::{Group, Groups, counted};
 use triune_member::api::{Call, FIRST_GROUP};
 use triune_transport::GroupId;
 
@@ -20,23 +23,28 @@ pub(super) async fn list(root: Root) -> ApiResult<Slots> {
 }
 
 pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> ApiResult<Slots> {
-    let MoveSlots { first, last, to, dry_run } = request;
+    let MoveSlots { first, last, to, database, force, dry_run } = request;
     if !Span::new(first..=last, FIRST_GROUP).is_valid() {
         return Err(ApiError::bad_request("slots are numbered from 0 to 16383, and a range begins with the lower one"));
     }
-    let state = State::read(&root).await?;
+    let mut state = State::read(&root).await?;
     if state.group(GroupId(to)).is_none() {
         return Err(ApiError::bad_request(format!("there is no group {to}; see `triune group list`")));
     }
     let span = Span::new(first..=last, GroupId(to));
+    let is_first = state.sharded_database().is_none();
+    if !is_first || span.group() != FIRST_GROUP {
+        state.choose_database(&root, &ArrangeSlots { database, force, dry_run }).await?;
+    }
     let goal = state.ownership.goal.with(span);
     let plan = state.plan(&root, &goal).await?;
-    // This step keeps a concurrent change of other slots.
-    let step = (!dry_run && state.differs_from(&goal)).then_some(Step::Assign(span));
-    state.respond(&root, plan, step).await
+    let is_needed = !dry_run && state.differs_from(&goal);
+    // Only a whole goal names the database. The other step keeps a concurrent change of other slots.
+    let step = if is_first { Step::SetGoal(goal) } else { Step::Assign(span) };
+    state.respond(&root, plan, is_needed.then_some(step)).await
 }
 
-pub(super) async fn gather(root: Root, Body(ArrangeSlots { dry_run }): Body<ArrangeSlots>) -> ApiResult<Slots> {
+pub(super) async fn gather(root: Root, Body(ArrangeSlots { dry_run, .. }): Body<ArrangeSlots>) -> ApiResult<Slots> {
     let state = State::read(&root).await?;
     let goal = state.ownership.goal.spread(&[FIRST_GROUP]);
     let plan = state.plan(&root, &goal).await?;
@@ -44,9 +52,11 @@ pub(super) async fn gather(root: Root, Body(ArrangeSlots { dry_run }): Body<Arra
     state.respond(&root, plan, step).await
 }
 
-pub(super) async fn spread(root: Root, Body(ArrangeSlots { dry_run }): Body<ArrangeSlots>) -> ApiResult<Slots> {
+pub(super) async fn spread(root: Root, Body(request): Body<ArrangeSlots>) -> ApiResult<Slots> {
     root.await_member_table().await?;
     let mut state = State::read(&root).await?;
+    state.choose_database(&root, &request).await?;
+    let dry_run = request.dry_run;
     let mut new_groups = 0;
     if state.groups.data().next().is_none() {
         new_groups = GrowGroups::enough_for(GrowGroups::MEMBERS_DEFAULT.max(state.groups.members.len() as u32));
@@ -82,6 +92,53 @@ impl State {
         let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
         let Some(CacheReply::Ownership(ownership)) = reply.downcast() else { return Err(ApiError::unexpected_reply()) };
         Ok(Self { ownership, groups: local_groups(root).await?.0 })
+    }
+
+    /// Returns the database that has slots outside group 0, or is to get some.
+    fn sharded_database(&self) -> Option<u8> {
+        self.ownership.goal.sharded_database().or_else(|| self.ownership.layout.sharded_database())
+    }
+
+    /// Checks the database of a request. If none is sharded yet, it becomes that of the goal in this copy of the state.
+    async fn choose_database(&mut self, root: &Root, request: &ArrangeSlots) -> Result<(), ApiError> {
+        if let Some(sharded) = self.sharded_database() {
+            if request.database.is_some_and(|database| database != sharded) {
+                return Err(ApiError::conflict(format!(
+                    "database {sharded} is sharded, and only one can be; run `triune slots gather` first"
+                )));
+            }
+            return Ok(());
+        }
+
+        let cluster = root.api.console.cluster().await;
+        let mut served = cluster.members.iter().filter_map(|it| Some((&it.name, it.cache.as_ref()?.cluster_database)));
+        let Some(database) = request.database.filter(|database| *database < DATABASES) else {
+            let port_database = served.next().map_or(0, |(_, database)| database);
+            return Err(ApiError::bad_request(format!(
+                "name the database to shard with --database. It must be the one of --redis-cluster-database, which is \
+                 {port_database}, and it then has the rules of Redis Cluster on all ports"
+            )));
+        };
+        if let Some((name, other)) = served.find(|(_, other)| *other != database) {
+            return Err(ApiError::conflict(format!(
+                "only the database of the Redis Cluster port can be sharded, and that is {other} on {name}; restart \
+                 the members with --redis-cluster-database {database}"
+            )));
+        }
+
+        self.ownership.goal = self.ownership.goal.with_database(database);
+        let map = &self.ownership.layout.map;
+        let seen = Migration::new(&self.groups, &cluster.members, map, map).plan().cross_slot;
+        // A dry run shows the requests in its plan.
+        if seen.requests > 0 && !request.force && !request.dry_run {
+            return Err(ApiError::conflict(format!(
+                "database {database} has seen {} that would fail with CROSSSLOT: {}. Move their application to another \
+                 database or give its keys a hash tag, and then add --force",
+                counted(seen.requests, "request"),
+                seen.examples.join(", ")
+            )));
+        }
+        Ok(())
     }
 
     fn group(&self, id: GroupId) -> Option<&Group> {
@@ -129,6 +186,7 @@ impl State {
         Slots {
             ranges: self.ownership.layout.map.spans().iter().map(range).collect(),
             moves: remaining_moves(&self.ownership),
+            database: self.sharded_database(),
             is_spread: self.ownership.goal.sole_group().is_none(),
             blocked_reason: self.blocked_reason(),
             plan: None,

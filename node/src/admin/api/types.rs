@@ -219,6 +219,9 @@ pub(crate) struct Slots {
     pub(crate) ranges: Vec<SlotRange>,
     /// The move in progress, then the pending moves.
     pub(crate) moves: Vec<SlotMove>,
+    /// The sharded database. It is absent while all slots are in group 0, and are to stay there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) database: Option<u8>,
     /// Whether more than one group has slots once all moves have ended.
     pub(crate) is_spread: bool,
     /// Why the first of the moves cannot proceed.
@@ -232,6 +235,8 @@ pub(crate) struct Slots {
 /// What a change of the slot map does, from the map that is in effect to the one at the end of all moves.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct SlotPlan {
+    /// The database whose slots move.
+    pub(crate) database: u8,
     /// The number of slots that move.
     pub(crate) slots: u64,
     /// The number of data groups that are added first.
@@ -262,7 +267,7 @@ pub(crate) struct MemberKeys {
     pub(crate) memory_bytes_after: u64,
 }
 
-/// The requests that get `CROSSSLOT` if their slots are in different groups. Each member counts them from its start.
+/// The requests that get `CROSSSLOT` if the cluster port's database is sharded. Each member counts them from its start.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct CrossSlotRequests {
     pub(crate) requests: u64,
@@ -278,6 +283,12 @@ pub(crate) struct CrossSlotRequests {
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ArrangeSlots {
+    /// The database to shard. It is required unless one is sharded already.
+    #[serde(default)]
+    pub(crate) database: Option<u8>,
+    /// Shards the database even if it has seen requests that would then fail.
+    #[serde(default)]
+    pub(crate) force: bool,
     /// Responds with the plan or the rejection, but changes nothing.
     #[serde(default)]
     pub(crate) dry_run: bool,
@@ -312,6 +323,12 @@ pub(crate) struct MoveSlots {
     pub(crate) first: u16,
     pub(crate) last: u16,
     pub(crate) to: u32,
+    /// As in [`ArrangeSlots`].
+    #[serde(default)]
+    pub(crate) database: Option<u8>,
+    /// As in [`ArrangeSlots`].
+    #[serde(default)]
+    pub(crate) force: bool,
     /// As in [`ArrangeSlots`].
     #[serde(default)]
     pub(crate) dry_run: bool,

@@ -3,7 +3,8 @@
 //! They call any member, alone or in pipelines and transactions, and sometimes disconnect. Some scripts pause between
 //! two writes. In some seeds a few pause for longer than an election takes, and `SCRIPT KILL` may end them.
 //!
-//! All keys have one hash tag. If the seed has `spanning` clients, their moves take these keys from group to group.
+//! All keys have one hash tag. If the seed has `spanning` clients, their moves take these keys from group to group, unless
+//! it has drawn a database that is not sharded.
 
 mod model;
 
@@ -15,6 +16,7 @@ use triune_transport::Nanos;
 
 use self::model::{Action, History, VIEW, score};
 use crate::redis::Socket;
+use crate::spanning::database_of;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [
@@ -33,6 +35,7 @@ pub struct ScriptClients {
     pub rng: Rng,
     /// Long scripts block the other writes of their group. So only some seeds have them, and only during the faults.
     pub has_long_scripts: bool,
+    db: u8,
     connections: BTreeMap<Socket, Connection>,
     history: History,
     /// When to send `SCRIPT KILL`.
@@ -77,6 +80,7 @@ impl ScriptClients {
         let mut rng = rng.fork("scripts");
         Self {
             has_long_scripts: rng.below(3) == 0,
+            db: database_of(rng.next_u64()),
             rng,
             connections: BTreeMap::new(),
             history: History::default(),
@@ -93,7 +97,7 @@ impl ScriptClients {
     /// Adds a connection, and returns the bytes to send.
     pub fn connected(&mut self, socket: Socket) -> String {
         self.connections.entry(socket).or_default().awaited.push_back(Awaited::Select);
-        format!("SELECT {DB}\r\n")
+        format!("SELECT {}\r\n", self.db)
     }
 
     /// Occasionally returns a connection to close, whether or not it has a call.
@@ -332,7 +336,6 @@ fn inline(command: &str) -> String {
 }
 
 const SCRIPT: &str = include_str!("actions.lua");
-const DB: u8 = 11;
 const CONNECTIONS: usize = 6;
 /// A little more than a round must have run before `SCRIPT KILL` can stop it.
 const KILLABLE_AFTER_MS: u64 = 1_050;

@@ -17,7 +17,7 @@ use triune_transport::Nanos;
 use super::slots::CLOSED_IN_DOUBT;
 use super::{Ev, Simulation};
 use crate::redis::Socket;
-use crate::spanning::TAGS;
+use crate::spanning::{TAGS, database_of};
 
 /// Events that must occur over many seeds.
 pub const OF_LISTENERS: [&str; 4] =
@@ -73,7 +73,7 @@ impl Listeners {
         *unread += str::from_utf8(bytes).unwrap();
         match role {
             Role::Publisher(number) if unread.ends_with("+PONG\r\n") => {
-                self.messages[*number].acknowledged_at = unread.starts_with(':').then_some(now);
+                self.messages[*number].acknowledged_at = unread.starts_with("+OK\r\n:").then_some(now);
                 self.connections.remove(&socket);
                 return Ok(true);
             }
@@ -290,7 +290,8 @@ impl Simulation {
                 missing.insert(number);
             }
         }
-        self.open_listener(n, Role::Publisher(number), format!("{command} {number}\r\nPING\r\n"));
+        let db = database_of(number as u64);
+        self.open_listener(n, Role::Publisher(number), format!("SELECT {db}\r\n{command} {number}\r\nPING\r\n"));
     }
 
     fn open_listener(&mut self, n: usize, role: Role, request: String) -> Socket {

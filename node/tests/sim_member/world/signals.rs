@@ -1,6 +1,6 @@
 //! Pairs of Redis clients at random members: one listens at a key, and the other then writes it.
 //!
-//! Each pair has a key of its own, so no other write hides a signal that was lost. The keys move with the hash tags of the
+//! Each pair has a key of its own, so no other write hides a signal that was lost. Most keys move with the hash tags of the
 //! `spanning` clients. Once the write is acknowledged, and unless the listener gets an error or is disconnected:
 //!
 //! 1. A blocked pop gets the element.
@@ -13,7 +13,7 @@ use triune_transport::Nanos;
 
 use super::{Ev, Simulation};
 use crate::redis::Socket;
-use crate::spanning::TAGS;
+use crate::spanning::{SHARDED_DB, TAGS, database_of};
 
 /// Events that must occur over many seeds.
 pub const OF_SIGNALS: [&str; 5] = [
@@ -46,6 +46,7 @@ enum Kind {
 #[derive(Debug)]
 struct Pair {
     kind: Kind,
+    db: u8,
     key: String,
     /// Whether the listener's member had no replica of the key's group when it began.
     is_remote: bool,
@@ -85,11 +86,11 @@ impl Signals {
 }
 
 impl Pair {
-    fn listener_request(kind: Kind, key: &str) -> String {
+    fn listener_request(kind: Kind, db: u8, key: &str) -> String {
         match kind {
             Kind::Pop => format!("BLPOP {key} 0"),
             Kind::Tracking => format!("HELLO 3\r\nCLIENT TRACKING ON\r\nTYPE {key}"),
-            Kind::Notification => format!("SUBSCRIBE __keyspace@{DB}__:{key}"),
+            Kind::Notification => format!("SUBSCRIBE __keyspace@{db}__:{key}"),
             Kind::Fill | Kind::StaleFill => format!("FILL.GET {key} 60000 0"),
         }
     }
@@ -167,16 +168,17 @@ impl Simulation {
         };
         *last_key += 1;
         let key = format!("{{{}}}signal{last_key}", rng.pick(&TAGS).unwrap());
-        let Some((n, listener)) = self.open_anywhere(&Pair::listener_request(kind, &key)) else { return };
-        let is_remote = !self.nodes[n].hosts(self.servers[&n].slots.group_of(&key));
-        self.signals.pairs.push(Pair { kind, key, is_remote, listener, writer: None, is_written: false });
+        let db = database_of(*last_key);
+        let Some((n, listener)) = self.open_anywhere(db, &Pair::listener_request(kind, db, &key)) else { return };
+        let is_remote = db == SHARDED_DB && !self.nodes[n].hosts(self.servers[&n].slots.group_of(&key));
+        self.signals.pairs.push(Pair { kind, db, key, is_remote, listener, writer: None, is_written: false });
     }
 
     /// Takes the pair's next step if it can. Returns whether it has ended.
     fn advance_pair(&mut self, pair: &mut Pair) -> Result<bool, String> {
         let Some(signals) = pair.signals() else { return Ok(false) };
         let Some(writer) = &pair.writer else {
-            pair.writer = self.open_anywhere(&pair.writer_request()).map(|(_, writer)| writer);
+            pair.writer = self.open_anywhere(pair.db, &pair.writer_request()).map(|(_, writer)| writer);
             return Ok(false);
         };
         if !pair.is_written {
@@ -202,13 +204,12 @@ impl Simulation {
     }
 
     /// Sends a request on a new connection to a random member, and returns both.
-    fn open_anywhere(&mut self, request: &str) -> Option<(usize, Connection)> {
+    fn open_anywhere(&mut self, db: u8, request: &str) -> Option<(usize, Connection)> {
         let n = *self.signals.rng.pick(&Vec::from_iter(self.servers.keys().copied()))?;
         let socket = self.connect(n);
-        self.send(socket, format!("SELECT {DB}\r\n{request}\r\n"));
+        self.send(socket, format!("SELECT {db}\r\n{request}\r\n"));
         Some((n, Connection { socket: Some(socket), received: String::new() }))
     }
 }
 
-const DB: u8 = 13;
 const PAIRS_MAX: usize = 2;

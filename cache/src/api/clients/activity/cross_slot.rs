@@ -1,5 +1,5 @@
-//! Counts the requests that depend on several slots being in one group. The plan of `triune slots spread` shows them, so
-//! that an operator learns which clients a spread would break.
+//! Counts the requests that fail if the database of the cluster port is sharded. `triune slots spread` shows them, and
+//! refuses to break their clients unless it is forced.
 //!
 //! A request counts whether it succeeds or not. The cluster port rejects such requests anyway, so it counts none. The
 //! keys that a script does not declare are known only where it runs, and `scripting/session.rs` reports them.
@@ -13,8 +13,14 @@ impl Clients {
     /// Counts a command that has its reply, if it would fail with its slots in different groups.
     #[inline]
     pub(crate) fn count_if_cross_slot(&mut self, conn: &Connection, command: &Command, args: &[&[u8]], in_multi: bool) {
-        let is_cross_slot =
-            if in_multi { is_cross_slot_in_multi(command, args) } else { command.needs_several_slots(args) };
+        let sharded = self.router.settings.cluster_database;
+        let is_cross_slot = match command.name {
+            "move" | "copy" if joins_databases(sharded, conn.db, command, args) => true,
+            _ if in_multi && command.reaches_any_key_of(sharded, conn.db, args) => true,
+            "swapdb" => command.reaches_any_key_of(sharded, conn.db, args),
+            // A command that treats its keys independently, as `MGET` does, is divided among the groups.
+            _ => conn.db == sharded && command.needs_several_slots(args) && command.args_per_key().is_none(),
+        };
         if is_cross_slot && conn.client.mode == Mode::Standalone {
             count(&mut self.counters, command.name, 1);
         }
@@ -26,16 +32,16 @@ impl Clients {
     }
 
     /// Counts scripts that have used keys outside the slot of their declared ones.
-    pub(crate) fn count_cross_slot_scripts(&mut self, scripts: u64) {
-        if scripts > 0 {
+    pub(crate) fn count_cross_slot_scripts(&mut self, conn: &Connection, scripts: u64) {
+        if scripts > 0 && conn.db == self.router.settings.cluster_database {
             count(&mut self.counters, "scripts with undeclared keys", scripts);
         }
     }
 }
 
-/// A transaction divides a command among the groups only if it treats its keys independently, as `MGET` does.
-fn is_cross_slot_in_multi(command: &Command, args: &[&[u8]]) -> bool {
-    command.reaches_any_key(args) || (command.args_per_key().is_none() && command.needs_several_slots(args))
+/// Whether the command takes a key from the database `sharded` to another, or the reverse. `db` is selected.
+fn joins_databases(sharded: u8, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+    command.destination(args).is_some_and(|(other, _)| (db == sharded) != (other == sharded))
 }
 
 fn count(counters: &mut Counters, example: &'static str, requests: u64) {

@@ -21,8 +21,18 @@ use crate::store::txn::Watched;
 use crate::{Batch, Command, Protocol, encode_request};
 
 impl Clients {
+    /// Runs a command outside `MULTI` whose keys are in several groups, and which can be divided among them.
+    pub(crate) fn commit_across_groups(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        // One group may have run the command before its slots moved. The application would run it again.
+        if conn.pending.in_doubt {
+            self.close_in_doubt(conn);
+            return Err(Stop::Wait);
+        }
+        self.commit_alone(conn, args)
+    }
+
     /// Runs a command outside `MULTI`. It leaves the connection's watches alone.
-    pub(super) fn commit_alone(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+    pub(crate) fn commit_alone(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let reply = self.call_commit(conn, vec![(conn.db, args)], Vec::new())?;
         // There are no watches, so this status means that the command's own condition has failed.
@@ -87,12 +97,15 @@ fn traceparent_of(args: &[Bytes]) -> Option<Bytes> {
 
 /// Whether a command of the cache can reach keys of other groups that it does not name, or names keys of several and
 /// cannot be divided among them.
-pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -> bool {
-    if command.reaches_any_key(args) {
-        return map.sole_group() != Some(FIRST_GROUP);
+pub(super) fn crosses_groups(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+    if map.sharded_database().is_some_and(|sharded| command.reaches_any_key_of(sharded, db, args)) {
+        return true;
+    }
+    if command.spans_slots() {
+        return false;
     }
     let runs_in_one_group = command.runs_script() || (command.is_data() && command.args_per_key().is_none());
-    runs_in_one_group && group_of_keys(map, command, args).is_err()
+    runs_in_one_group && group_of_keys(map, db, command, args).is_err()
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.

@@ -138,6 +138,10 @@ impl Clients {
         // The command then waits only briefly for each group.
         conn.pending.optional = true;
         let mut groups = self.router.groups_shown(conn.client.mode);
+        // Group 0 has the other databases, even if it has no slots.
+        if conn.client.mode == Mode::Standalone && !groups.contains(&FIRST_GROUP) {
+            groups.push(FIRST_GROUP);
+        }
         groups.retain(|group| !self.lost_groups.contains(group));
 
         match self.call_each(conn, Route::Log, groups, |clients, conn| clients.call_log(conn, DurableRequest::Stats)) {

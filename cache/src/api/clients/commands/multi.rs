@@ -28,8 +28,7 @@ use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
 use crate::model::error::DISCARDED;
 use crate::model::partition::SlotMap;
-use crate::model::slot::has_several_slots;
-use crate::store::txn::Watched;
+use crate::store::txn::{Watched, group_of};
 use crate::{Batch, Command, Flags, Watch, encode_request, slot};
 
 /// A transaction divided by route.
@@ -116,7 +115,7 @@ impl Clients {
         let db = conn.db;
         let mut keys_of = BTreeMap::<GroupId, Vec<Bytes>>::new();
         for key in keys {
-            keys_of.entry(self.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
+            keys_of.entry(self.router.group_of(db, key)).or_default().push(Bytes::copy_from_slice(key));
         }
 
         // If slots move while a reply is in flight, the keys are regrouped and read again.
@@ -279,10 +278,10 @@ impl Clients {
                 conn.reply().null_array();
                 return Ok(());
             }
-            for (_, args) in &commands {
+            for (db, args) in &commands {
                 let args = slices(args);
                 let command = Command::resolve(&args)?;
-                if crosses_groups(map, command, &args) {
+                if crosses_groups(map, *db, command, &args) {
                     return Err(CROSS_SLOT.into());
                 }
                 if let Some(reason) = unsupported_reason(command) {
@@ -314,7 +313,9 @@ impl Clients {
 
         // `multi` stays set, which tells the handlers that they must not wait.
         let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
-        if conn.client.mode == Mode::Standalone && needs_one_group(conn, &commands) {
+        if conn.client.mode == Mode::Standalone
+            && needs_one_group(conn, &commands, self.router.settings.cluster_database)
+        {
             self.count_cross_slot_multi();
         }
         conn.reply().array(commands.len());
@@ -360,7 +361,8 @@ impl Clients {
         }
         conn.pending.may_share = route == Route::Log && self.may_share_transaction(conn, part);
         let watches = mem::take(&mut part.watches);
-        let batch = Batch { db: 0, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+        let db = if route == Route::PubSub { conn.db.into() } else { 0 };
+        let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
         part.reply = match route {
             Route::PubSub => self.call_pubsub(conn, batch, part.writes)?,
             _ if part.has_scripts => self.call_scripts(conn, batch)?,
@@ -385,7 +387,7 @@ fn is_never_queued(command: &Command) -> bool {
 
 /// Whether a watched key has changed its group. Its versions are then not comparable.
 fn has_invalid_watch(map: &SlotMap, conn: &Connection) -> bool {
-    conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
+    conn.watches.iter().any(|watch| group_of(map, watch.db, &watch.key).0 != watch.group)
 }
 
 impl Plan {
@@ -394,7 +396,7 @@ impl Plan {
         let mut plan = Self::default();
         for watch in &conn.watches {
             plan.log.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
-            plan.groups.push(Ok(map.group_of(slot(&watch.key))));
+            plan.groups.push(Ok(group_of(map, watch.db, &watch.key)));
         }
 
         let mut db = conn.db;
@@ -412,11 +414,13 @@ impl Plan {
                     plan.slots.push(slot(key));
                 }
             }
-            if let Some(group) = group_of_keys(map, command, &args).transpose() {
+            let route = Route::of(command, mode);
+            // The batch of publications has no `SELECT`, so its shard channels are routed by the first database.
+            let routed_db = if route == Route::PubSub { conn.db } else { db };
+            if let Some(group) = group_of_keys(map, routed_db, command, &args).transpose() {
                 plan.groups.push(group);
             }
-            let route = Route::of(command, mode);
-            if command.is_data() || (command.is_scripting() && !command.changes_functions()) {
+            if route == Route::Log && !command.changes_functions() {
                 plan.log.select(db);
             }
             let position = (route != Route::Here).then(|| (route, plan.part(route).push(command, &args)));
@@ -436,7 +440,7 @@ impl Plan {
             let position = match Route::of(command, conn.client.mode) {
                 Route::Here if !command.is_foreign() => None,
                 _ if command.group() == "pubsub" => {
-                    if let Some(group) = group_of_keys(map, command, &args).transpose() {
+                    if let Some(group) = group_of_keys(map, conn.db, command, &args).transpose() {
                         plan.groups.push(group);
                     }
                     Some((Route::PubSub, plan.pubsub.push(command, &args)))
@@ -491,18 +495,26 @@ impl Part {
     }
 }
 
-/// Whether the transaction has keys of several slots, and would be rejected if they were in different groups.
-fn needs_one_group(conn: &Connection, commands: &[(&'static Command, Vec<Bytes>)]) -> bool {
-    let mut db = conn.db;
-    let has_unsupported = commands.iter().any(|(command, args)| {
-        if command.name == "select" {
-            db = selected(conn, command, &slices(args)).unwrap_or(db);
-        }
+/// Whether the transaction would be rejected if the database `sharded` had each slot in another group.
+fn needs_one_group(conn: &Connection, commands: &[(&'static Command, Vec<Bytes>)], sharded: u8) -> bool {
+    let has_unsupported = commands.iter().any(|(command, _)| {
         let is_committed = Route::of(command, conn.client.mode) != Route::Here && command.group() != "pubsub";
         is_committed && unsupported_reason(command).is_some()
     });
-    let keys = commands.iter().flat_map(|(command, args)| Vec::from_iter(command.keys(&slices(args))));
-    has_unsupported && has_several_slots(keys.chain(conn.watches.iter().map(|watch| &*watch.key)))
+    if !has_unsupported {
+        return false;
+    }
+
+    // `None` represents group 0.
+    let place = |db: u32, key: &[u8]| (db == u32::from(sharded)).then(|| slot(key));
+    let mut places = Vec::from_iter(conn.watches.iter().map(|watch| place(watch.db, &watch.key)));
+    let mut db = conn.db;
+    for (command, args) in commands {
+        let args = slices(args);
+        db = selected(conn, command, &args).unwrap_or(db);
+        places.extend(command.keys(&args).map(|key| place(db.into(), key)));
+    }
+    common(places.into_iter()).is_err()
 }
 
 /// Returns the database if the command is a valid `SELECT`.

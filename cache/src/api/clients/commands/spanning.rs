@@ -1,6 +1,8 @@
 //! Commands on all keys of a database: `DBSIZE`, `KEYS`, `SCAN`, `RANDOMKEY`, `FLUSHDB`, `FLUSHALL` and
 //! `CLUSTER SLOT-STATS`.
 //!
+//! Only `FLUSHALL` and the commands on the sharded database come here.
+//!
 //! They visit the groups sequentially. A group responds only if it has exactly the slots that this member expects, and
 //! the command restarts if the slot map changes. Each slot therefore counts once.
 
@@ -10,7 +12,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::api::clients::route::{CROSS_SLOT, Route};
-use crate::messages::Reply;
+use crate::messages::{FIRST_GROUP, Mode, Reply};
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
 use crate::{Batch, Command, encode_request};
@@ -27,6 +29,7 @@ impl Clients {
         match command.name {
             // Several groups cannot swap their databases atomically.
             "swapdb" => return Err(CROSS_SLOT.into()),
+            "flushall" => return self.flush_all(conn, groups, args),
             "scan" => return self.scan_groups(conn, &groups, args),
             "cluster|slot-stats" => return self.slot_stats(conn, &groups, args),
             _ => {}
@@ -50,6 +53,21 @@ impl Clients {
             }
             _ => out.ok(),
         }
+        Ok(())
+    }
+
+    /// `FLUSHALL`. The standalone port also covers the other databases, which are in group 0.
+    fn flush_all(&mut self, conn: &mut Connection, mut groups: Vec<GroupId>, args: &[&[u8]]) -> Result<(), Stop> {
+        let mut args = args.to_vec();
+        if conn.client.mode == Mode::Standalone {
+            groups.retain(|group| *group != FIRST_GROUP);
+            groups.insert(0, FIRST_GROUP);
+        } else if conn.db == self.router.layout.map.database() {
+            // If this member leads group 0 and that has slots, a cluster client must not delete the other databases.
+            args.splice(..1, [&b"flushdb"[..]]);
+        }
+        self.call_groups(conn, &groups, &args)?;
+        conn.reply().ok();
         Ok(())
     }
 

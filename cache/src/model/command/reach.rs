@@ -1,0 +1,45 @@
+//! The databases that a request reaches. Most requests stay in the selected one. `MOVE`, `COPY`, `SWAPDB` and `FLUSHALL`
+//! do not, so they can need both the sharded database and group 0.
+
+use super::Command;
+use crate::model::databases::DATABASES;
+use crate::model::number::parse_int;
+
+impl Command {
+    /// Iterates over the keys of a request, each with its database. `db` is selected.
+    pub(crate) fn keys_with_databases<'a, 'b>(
+        &self,
+        db: u8,
+        args: &'b [&'a [u8]],
+    ) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a, 'b> {
+        self.keys(args).map(move |key| (db, key)).chain(self.destination(args))
+    }
+
+    /// Returns the database that `MOVE` or `COPY` names, with the key that it writes there.
+    pub(crate) fn destination<'a>(&self, args: &[&'a [u8]]) -> Option<(u8, &'a [u8])> {
+        match (self.name, args) {
+            ("move", [_, key, db]) => Some((database(db)?, key)),
+            // The only option with a value is `DB`, and the last one counts.
+            ("copy", [_, _, key, options @ ..]) => Some((options.iter().rev().find_map(|arg| database(arg))?, key)),
+            _ => None,
+        }
+    }
+
+    /// Whether the request can use keys of the database `other` that it does not name. `db` is selected.
+    pub(crate) fn reaches_any_key_of(&self, other: u8, db: u8, args: &[&[u8]]) -> bool {
+        match self.name {
+            "flushall" => true,
+            "swapdb" => swapped_databases(args).any(|swapped| swapped == other),
+            _ => db == other && self.reaches_any_key(args),
+        }
+    }
+}
+
+/// Iterates over the valid arguments of `SWAPDB`.
+pub(super) fn swapped_databases(args: &[&[u8]]) -> impl Iterator<Item = u8> {
+    args.iter().skip(1).filter_map(|arg| database(arg))
+}
+
+fn database(arg: &[u8]) -> Option<u8> {
+    u8::try_from(parse_int(arg)?).ok().filter(|db| *db < DATABASES)
+}

@@ -14,6 +14,7 @@ use triune_mq::wire::{
 };
 
 use super::client::{Brokers, Client, check, select_partitions};
+use super::redrive;
 use super::settings::{self, Changes};
 use crate::cli::listing::{Format, Listing};
 
@@ -94,7 +95,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         Action::Alter { group, changes } => {
             settings::alter(client, RESOURCE_GROUP, &group, changes)
                 .with_context(|| format!("cannot change group {group}"))?;
-            format!("changed group {group}")
+            format!("changed group {group}{}", dead_letter_warning(client, &group).unwrap_or_default())
         }
         Action::Settings { group, format } => {
             settings::list(client, RESOURCE_GROUP, &group).with_context(|| format!("group {group}"))?.render(format)
@@ -102,6 +103,17 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         Action::Reset(options) => reset(client, options)?,
     };
     Ok(writeln!(io::stdout(), "{output}")?)
+}
+
+/// Returns a line if the group names a dead-letter topic that cannot be used yet.
+fn dead_letter_warning(client: &mut Client, group: &str) -> Option<String> {
+    let configs = settings::read(client, RESOURCE_GROUP, group).ok()?;
+    let config = configs.into_iter().find(|it| it.name == "errors.deadletterqueue.topic.name")?;
+    let topic = config.value.filter(|name| !name.is_empty())?;
+    let error = redrive::check_dead_letter_topic(client, &topic).err()?;
+    Some(format!(
+        "\nwarning: {error:#}; failed records will wait until it exists with errors.deadletterqueue.group.enable=true"
+    ))
 }
 
 fn list(client: &mut Client) -> anyhow::Result<Listing<3>> {

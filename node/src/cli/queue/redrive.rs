@@ -3,7 +3,7 @@
 //! A letter is deleted only after its record is stored again. So an interrupted run can repeat a job, but cannot lose
 //! one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{Context as _, ensure};
@@ -20,13 +20,12 @@ use super::{produce, settings};
 struct Totals {
     sent: usize,
     kept: usize,
+    retry_topics: BTreeSet<String>,
 }
 
 pub(super) fn run(client: &mut Client, topic: &str) -> anyhow::Result<String> {
     let partitions = select_partitions(&client.topic(topic)?, None)?;
-    let configs = settings::read(client, RESOURCE_TOPIC, topic).with_context(|| format!("topic {topic}"))?;
-    let is_enabled = configs.iter().find(|it| it.name == Setting::TakesDeadLetters.name());
-    ensure!(is_enabled.is_some_and(|it| it.value.as_deref() == Some("true")), "{topic} is not a dead-letter topic");
+    check_dead_letter_topic(client, topic)?;
 
     let mut totals = Totals::default();
     for (index, stored) in partitions.clone().zip(client.offsets(topic, partitions)?) {
@@ -34,7 +33,18 @@ pub(super) fn run(client: &mut Client, topic: &str) -> anyhow::Result<String> {
             .with_context(|| format!("stopped after {} dead letters; run the command again", totals.sent))?;
     }
     let kept = if totals.kept == 0 { String::new() } else { format!("; kept without a copy: {}", totals.kept) };
-    Ok(format!("dead letters sent again: {}{kept}", totals.sent))
+    let mut lines = vec![format!("dead letters sent again: {}{kept}", totals.sent)];
+    lines
+        .extend(totals.retry_topics.iter().map(|it| format!("they wait in {it}; a Kafka client must subscribe to it")));
+    Ok(lines.join("\n"))
+}
+
+/// Fails unless the topic exists and is enabled for dead letters.
+pub(super) fn check_dead_letter_topic(client: &mut Client, topic: &str) -> anyhow::Result<()> {
+    let configs = settings::read(client, RESOURCE_TOPIC, topic).with_context(|| format!("topic {topic}"))?;
+    let is_enabled = configs.iter().find(|it| it.name == Setting::TakesDeadLetters.name());
+    ensure!(is_enabled.is_some_and(|it| it.value.as_deref() == Some("true")), "{topic} is not a dead-letter topic");
+    Ok(())
 }
 
 fn redrive(
@@ -63,6 +73,7 @@ fn redrive(
             append(client, retry_topic.as_deref().unwrap_or(topic), &records)?;
             let total = if retry_topic.is_some() { &mut totals.sent } else { &mut totals.kept };
             *total += records.len();
+            totals.retry_topics.extend(retry_topic);
         }
 
         unread.start = next_offset.min(unread.end);

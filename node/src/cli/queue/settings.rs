@@ -1,5 +1,6 @@
 //! Shows and changes the settings of a topic or a group. `resource_type` is Kafka's number for one of the two.
 
+use anyhow::ensure;
 use clap::Args;
 use triune_mq::internal::calls;
 use triune_mq::wire::{
@@ -21,6 +22,13 @@ pub(super) struct Changes {
 }
 
 pub(super) fn alter(client: &mut Client, resource_type: i8, name: &str, changes: Changes) -> anyhow::Result<()> {
+    // As in Kafka, a broker ignores the deletion of a setting that does not exist.
+    if !changes.reset.is_empty() {
+        let known = read(client, resource_type, name)?;
+        for setting in &changes.reset {
+            ensure!(known.iter().any(|it| it.name == *setting), "there is no setting {setting}");
+        }
+    }
     let to_reset = |name| AlterableConfig { name, config_operation: AlterableConfig::DELETE, value: None };
     let configs = changes.reset.into_iter().map(to_reset).chain(changes.set.into_iter().map(Into::into)).collect();
     for result in client.call(&calls::alter_settings(resource_type, name, configs))?.responses {

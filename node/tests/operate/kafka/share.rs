@@ -168,6 +168,11 @@ fn the_commands_configure_describe_redrive_and_reset_a_share_group() {
     );
     assert!(triune("consumer-group settings own").contains("share.auto.offset.reset earliest"));
     assert!(failure("consumer-group alter own --set share.delivery.count.limit=1").contains("from 2 to 25"));
+    assert!(failure("consumer-group alter own --reset share.limit").contains("no setting share.limit"));
+    assert!(failure("topic alter t --reset retention").contains("no setting retention"));
+    let warned = triune("consumer-group alter other --set errors.deadletterqueue.topic.name=absent");
+    assert!(warned.contains("failed records will wait"), "{warned}");
+    triune("consumer-group alter other --reset errors.deadletterqueue.topic.name");
     (0..6).for_each(|offset| assert_eq!(admin.produce(&produce("t", batch(offset.to_string()))), Ok(offset)));
     let mut consumer = Consumer::join(connect(cluster, *leader), "a", "t");
     assert_eq!(consumer.next(5).len(), 5);
@@ -185,7 +190,11 @@ fn the_commands_configure_describe_redrive_and_reset_a_share_group() {
     the_backlog_is_in_the_metrics_and_the_console(cluster);
 
     assert!(failure("topic redrive t").contains("not a dead-letter topic"));
-    assert_eq!(triune("topic redrive dead"), "dead letters sent again: 2; kept without a copy: 1");
+    let redriven = triune("topic redrive dead");
+    assert!(
+        redriven.starts_with("dead letters sent again: 2; kept without a copy: 1 they wait in t.retry.own"),
+        "{redriven}"
+    );
     assert_eq!(triune("topic redrive dead"), "dead letters sent again: 0; kept without a copy: 1");
     assert_eq!(triune("consume t.retry.own"), "3 4");
 

@@ -13,6 +13,7 @@ use triune_listener::HostPort;
 use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::limits::LimitValues;
 use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, duration, number, positive};
+use triune_mq::internal::store::limits::PARTITIONS;
 
 use super::archive::{ArchiveSection, StandbySection};
 #[cfg(feature = "cli")]
@@ -184,6 +185,7 @@ impl Resolved {
         };
 
         resolved.check_archive().map_err(|invalid| texts.reject(invalid))?;
+        resolved.check_partitions().map_err(|invalid| texts.reject(invalid))?;
         let own = &resolved.peer_port().advertise;
         // With `--initial-cluster`, the member may bootstrap a cluster instead of joining one, so it can list only
         // itself.
@@ -207,6 +209,14 @@ impl Resolved {
                 path: "standby.url",
                 expected: "none, because this member is not in node.initial_cluster",
             });
+        }
+        Ok(())
+    }
+
+    /// Checks that a topic with the default number of partitions can be created.
+    fn check_partitions(&self) -> Result<(), Invalid> {
+        if u64::from(self.mq.partitions_default.unsigned_abs()) > self.limits.get(PARTITIONS) {
+            return Err(Invalid { path: "mq.partitions_default", expected: "at most mq.partitions_max" });
         }
         Ok(())
     }

@@ -4,10 +4,18 @@
 use std::path::{Path, PathBuf};
 
 use triune_console::{StartFiles, UnusableFile};
+#[cfg(feature = "cli")]
+use triune_listener::tls::Certificates;
 
+#[cfg(feature = "cli")]
+use super::error::ConfigError;
+#[cfg(feature = "cli")]
+use super::layers::Layers;
+#[cfg(feature = "cli")]
+use super::origin::Origin;
 use super::resolve::Resolved;
 #[cfg(feature = "cli")]
-use super::{layers::Layers, origin::Origin, resolve::Setting};
+use super::resolve::Setting;
 
 #[derive(Debug)]
 pub(super) struct Files {
@@ -22,23 +30,15 @@ pub(super) struct Files {
 #[derive(Debug)]
 struct ConfigFile {
     path: PathBuf,
-    /// The settings from flags and variables, which the next start is assumed to get again.
-    overrides: Vec<Setting>,
+    /// The settings of the running member. The next start is assumed to get the same flags and variables.
+    running: Vec<Setting>,
 }
 
 impl Files {
     pub(super) fn of(config: &Resolved) -> Self {
-        let secrets = [
-            ("--root-password-file", &config.auth.root_password_file),
-            ("--auth-jwt-key", &config.auth.jwt_key),
-            ("--oidc-ca", &config.oidc.ca),
-            ("--oidc-bearer-file", &config.oidc.bearer_file),
-        ];
-        // Whatever starts the member provides a pipe again, and opening it now could block.
-        let secrets =
-            secrets.into_iter().filter_map(|(flag, path)| Some((flag, path.clone().filter(|it| it.is_file())?)));
         Self {
-            secrets: secrets.collect(),
+            // Whatever starts the member provides a pipe again, and opening it now could block.
+            secrets: secrets(config).filter(|(_, path)| path.is_file()).collect(),
             #[cfg(feature = "cli")]
             config: ConfigFile::of(config),
         }
@@ -61,21 +61,49 @@ impl ConfigFile {
             Origin::File(path) if path.is_file() => Some(path.clone()),
             _ => None,
         })?;
-        let overrides = config.settings().iter().filter(|it| matches!(it.origin, Origin::Flag | Origin::Environment));
-        let file = Self { path, overrides: overrides.cloned().collect() };
+        let file = Self { path, running: config.settings().to_vec() };
         // A program need not read its file again. And `triune dev` accepts files that `triune start` rejects.
         (!config.is_embedded && file.check().is_ok()).then_some(file)
     }
 
-    /// Resolves the settings as `triune start` would now.
     fn check(&self) -> Result<(), String> {
-        let mut layers = Layers::default();
-        layers.read_file(self.path.clone()).map_err(|error| first_line(&error))?;
-        for Setting { key, value, .. } in &self.overrides {
-            layers.set_flag(key, value.clone());
+        let next = self.resolve().map_err(first_line)?;
+        let changed = self.running.iter().zip(next.settings()).filter(|(old, new)| old.value != new.value);
+        let changed = Vec::from_iter(changed.map(|(old, _)| old.key));
+        if changed.is_empty() {
+            return Ok(());
         }
-        Resolved::start(&layers).map(drop).map_err(|error| first_line(&error))
+        if let Some(key) = FIXED_BY_THE_DATA.iter().find(|key| changed.contains(key)) {
+            return Err(format!("{key} has changed, so the member would not start with its data"));
+        }
+        let peers = next.tls.peers(next.peer_port().advertise.clone());
+        Certificates::load(next.tls.clients(), peers).map_err(first_line)?;
+        // A pipe exists, and is not a file.
+        secrets(&next)
+            .filter(|(_, path)| path.is_file() || !path.exists())
+            .try_for_each(|(_, path)| check_secret(&path))
     }
+
+    /// Resolves the settings as `triune start` would now.
+    fn resolve(&self) -> Result<Resolved, ConfigError> {
+        let mut layers = Layers::default();
+        layers.read_file(self.path.clone())?;
+        for setting in self.running.iter().filter(|it| matches!(it.origin, Origin::Flag | Origin::Environment)) {
+            layers.set_flag(setting.key, setting.value.clone());
+        }
+        Resolved::start(&layers)
+    }
+}
+
+/// Returns the files with a password or a key, each with its flag.
+fn secrets(config: &Resolved) -> impl Iterator<Item = (&'static str, PathBuf)> {
+    let files = [
+        ("--root-password-file", &config.auth.root_password_file),
+        ("--auth-jwt-key", &config.auth.jwt_key),
+        ("--oidc-ca", &config.oidc.ca),
+        ("--oidc-bearer-file", &config.oidc.bearer_file),
+    ];
+    files.into_iter().filter_map(|(flag, path)| Some((flag, path.clone()?)))
 }
 
 fn check_secret(path: &Path) -> Result<(), String> {
@@ -85,6 +113,9 @@ fn check_secret(path: &Path) -> Result<(), String> {
 
 /// The lines that follow quote the file, which the role `monitor` must not read.
 #[cfg(feature = "cli")]
-fn first_line(error: &impl ToString) -> String {
-    error.to_string().lines().next().unwrap_or_default().to_owned()
+fn first_line(error: impl Into<anyhow::Error>) -> String {
+    format!("{:#}", error.into()).lines().next().unwrap_or_default().to_owned()
 }
+
+#[cfg(feature = "cli")]
+const FIXED_BY_THE_DATA: [&str; 3] = ["node.name", "node.data_dir", "consensus.protocol"];

@@ -212,6 +212,12 @@ fn dev_gives_each_member_its_own_ports_and_directory() {
 }
 
 #[test]
+fn a_default_topic_must_fit_into_the_limit_of_partitions() {
+    let settings = [("mq.partitions_default", "10"), ("mq.partitions_max", "5")];
+    rejected(&settings, "mq.partitions_default", "at most mq.partitions_max");
+}
+
+#[test]
 fn a_setting_of_a_feature_that_is_off_is_rejected() {
     for (key, value, feature) in [
         ("archive.retention", "30d", "archive.url"),

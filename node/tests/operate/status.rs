@@ -83,6 +83,9 @@ fn an_invalid_edit_of_the_configuration_file_makes_a_restart_unsafe() {
     for (edit, reason) in [
         ("[mq]\ntransaction_timeout_max = 'long'\n", "expected a duration"),
         ("[mq]\nretentoin = '4d'\n", "did you mean"),
+        ("[tls]\ncert = 'missing.pem'\nkey = 'missing-key.pem'\n", "missing.pem"),
+        ("[auth]\nroot_password_file = 'missing-password'\n", "missing-password"),
+        ("[consensus]\nprotocol = 'zab'\n", "consensus.protocol has changed"),
     ] {
         fs::write(&file, edit).unwrap();
         let text = await_check(&cluster, &[], RESTART_UNSAFE);

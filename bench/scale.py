@@ -1,31 +1,32 @@
 """Measures how the cache scales with the members: python -m bench scale [MEMBERS...]
 
-The reference is a default cluster of three, with all slots in group 0. The others have their slots spread over 24 data
-groups, and have 3, 6 and 9 members unless the arguments say otherwise. One machine cannot show a higher total rate, so
-this measures what limits it:
+The reference is a default cluster of three, with all slots in group 0. The others spread their slots on three members,
+grow, and spread them again. They have 3, 5 and 6 members unless the arguments say otherwise. One machine cannot show a
+higher total rate, so this measures what limits it:
 
     memory  the resident memory that the keys add to the fullest member. Keys have 16 B, and values 64 B
     CPU     the CPU time of the busiest member for each SET in the whole cluster. 48 connections send pipelines of 16
             to the leaders' cluster ports. The keys of a pipeline are in one slot, as with `redis-benchmark --cluster`,
             or in any slots of that member, as with an application's cluster client
+    rate    the SETs per second of that load, with keys in any slots
+    plain   the CPU time of all members for a pipeline of 100 SETs in any slots, from one client on port 6379
 
     KEYS          the number of keys (1000000)    TRIUNE  the binary (a release build)
     SECONDS_EACH  the length of a run (8)
 
-It prints a Markdown table, and takes about 4 minutes. Use a quiet machine.
+It prints a Markdown table, and takes about 5 minutes. Use a quiet machine.
 """
 
 import binascii
 import itertools
 import json
-import math
 import os
 import random
 import selectors
 import socket
 import sys
 import time
-from collections import Counter, defaultdict, namedtuple
+from collections import defaultdict, namedtuple
 from contextlib import ExitStack
 
 from support import HOST
@@ -34,8 +35,8 @@ from support.processes import log, output, proc_field, usage
 from support.servers import pids_of, redis_cli, settle
 
 KEYS, SECONDS = int(os.getenv("KEYS", 1_000_000)), int(os.getenv("SECONDS_EACH", 8))
-DATA_GROUPS, SLOTS = 24, 16_384
-CONNECTIONS, PIPELINE = 48, 16
+SLOTS = 16_384
+CONNECTIONS, PIPELINE, PLAIN_PIPELINE = 48, 16, 100
 # Each connection repeats these. Together they cover most of the keys.
 PIPELINES_PER_CONNECTION = 1000
 # The cache's flush is deferred by up to 5 s, and the allocator then returns free memory.
@@ -44,7 +45,7 @@ OK = b"+OK\r\n"
 
 # A range of slots, and the number of the member that owns it.
 Range = namedtuple("Range", "slots member")
-Result = namedtuple("Result", "memory_bytes one_slot_us any_slots_us")
+Result = namedtuple("Result", "memory_mib one_slot_us any_slots_us rate plain_ms")
 
 
 def commands_by_slot():
@@ -57,20 +58,25 @@ def commands_by_slot():
     return commands
 
 
-def grow_and_spread(cluster, size):
+def spread(cluster):
+    cluster.admin("slots", "spread", *cluster.sharding_flags())
+    await_balance(cluster)
+
+
+def grow(cluster, size):
     new = [cluster.reserve_member() for _ in range(size - SIZE)]
     output(cluster.binary, "member", "set", cluster.peers(range(size)), f"--endpoints={cluster.addresses('etcd')[0]}")
     for member in new:
         cluster.join(member)
     cluster.await_ready()
-    cluster.spread_slots()
+    await_balance(cluster)
 
+
+def await_balance(cluster):
     def is_balanced():
         found = cluster.placement()
-        # The planner does not count group 0 when it spreads the leaders.
-        leaders = Counter(group["leader"] for group in found["groups"] if group["group"] != 0)
-        are_even = len(leaders) == size and max(leaders.values()) <= math.ceil(DATA_GROUPS / size)
-        return found["is_balanced"] and None not in leaders and are_even
+        have_leaders = all(it["leader"] == it["voters"][0] for it in found["groups"] if it["is_data"])
+        return found["is_balanced"] and have_leaders and all(it["data_groups"] for it in found["members"])
 
     cluster.until("the groups and their leaders are balanced", is_balanced)
 
@@ -98,8 +104,8 @@ def measure_memory(cluster, commands):
     return max(after - before for before, after in zip(empty, resident_bytes(cluster)))
 
 
-def measure_cpu(cluster, commands, is_one_slot):
-    """Each member gets a share of the connections that equals its share of the slots."""
+def measure_cluster_clients(cluster, commands, is_one_slot):
+    """Returns the busiest member's µs for a SET, and the rate. A member's share of the clients is that of the slots."""
     leaders = {slot: member for slots, member in ranges_of(cluster) for slot in slots}
     loads = []
     for number in range(CONNECTIONS):
@@ -111,17 +117,32 @@ def measure_cpu(cluster, commands, is_one_slot):
             pipelines.append(b"".join(random.choice(commands[slot]) for slot in chosen))
         loads.append((cluster.ports[member]["redis-cluster"], itertools.cycle(pipelines)))
 
+    used_us, rate = measure_load(cluster, loads, PIPELINE)
+    return max(used_us), rate
+
+
+def measure_plain_client(cluster, commands):
+    """Returns the ms that all members together take for one pipeline."""
+    every = [command for in_slot in commands.values() for command in in_slot]
+    pipelines = [b"".join(random.choices(every, k=PLAIN_PIPELINE)) for _ in range(PIPELINES_PER_CONNECTION)]
+    used_us, _ = measure_load(cluster, [(cluster.ports[0]["redis"], itertools.cycle(pipelines))], PLAIN_PIPELINE)
+    return sum(used_us) * PLAIN_PIPELINE / 1000
+
+
+def measure_load(cluster, loads, depth):
+    """Returns each member's CPU time for a SET in µs, and the SETs per second."""
     pids = pids_of(cluster)
-    before = [usage([pid]).cpu_seconds for pid in pids]
-    count = send(loads)
+    before, began = [usage([pid]).cpu_seconds for pid in pids], time.monotonic()
+    count = send(loads, depth)
+    rate = count / (time.monotonic() - began)
     settle(pids)
-    used = [usage([pid]).cpu_seconds - start for pid, start in zip(pids, before)]
-    log(f"{count / SECONDS:,.0f} SET a second; µs for each, by member: {[round(it / count * 1e6, 2) for it in used]}")
-    return max(used) / count * 1e6
+    used_us = [(usage([pid]).cpu_seconds - start) / count * 1e6 for pid, start in zip(pids, before)]
+    log(f"{rate:,.0f} SET a second; µs for each, by member: {[round(it, 2) for it in used_us]}")
+    return used_us, rate
 
 
-def send(loads):
-    """Each connection has one pipeline in flight. Returns the number of commands."""
+def send(loads, depth):
+    """Each connection has one pipeline of `depth` commands in flight. Returns the number of commands."""
     count, end = 0, time.monotonic() + SECONDS
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
@@ -134,10 +155,10 @@ def send(loads):
                 received = connection.recv(4096)
                 replies += received
                 assert received, "a member has closed a connection"
-                assert (OK * PIPELINE).startswith(replies), replies
-                if len(replies) < len(OK) * PIPELINE:
+                assert (OK * depth).startswith(replies), replies
+                if len(replies) < len(OK) * depth:
                     continue
-                count += PIPELINE
+                count += depth
                 replies.clear()
                 if time.monotonic() < end:
                     connection.sendall(next(pipelines))
@@ -146,32 +167,40 @@ def send(loads):
     return count
 
 
-def measure(commands, size, data_groups):
-    log(f"{size} members, {data_groups} data groups")
+def measure(commands, size, is_spread):
+    """Returns the number of groups that have slots, and the `Result`."""
+    log(f"{size} members, {'spread' if is_spread else 'not spread'}")
     with Cluster(proxied=False) as cluster:
-        cluster.start_all(data_groups)
-        if data_groups:
-            grow_and_spread(cluster, size)
-        memory_bytes = measure_memory(cluster, commands)
-        return Result(memory_bytes, measure_cpu(cluster, commands, True), measure_cpu(cluster, commands, False))
+        cluster.start_all()
+        if is_spread:
+            spread(cluster)
+        if size > SIZE:
+            grow(cluster, size)
+            spread(cluster)
+        groups = {it["group"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}
+        memory_mib = measure_memory(cluster, commands) / 2**20
+        one_slot_us, _ = measure_cluster_clients(cluster, commands, True)
+        any_slots_us, rate = measure_cluster_clients(cluster, commands, False)
+        return len(groups), Result(memory_mib, one_slot_us, any_slots_us, rate, measure_plain_client(cluster, commands))
 
 
-def print_line(size, data_groups, result, reference):
-    figures = f"{result.memory_bytes / 2**20:.0f} MiB", f"{result.one_slot_us:.2f} µs", f"{result.any_slots_us:.2f} µs"
-    cells = [f"{figure}, {ours / theirs:.2f} ×" for figure, ours, theirs in zip(figures, result, reference)]
-    print(f"| {size} | {data_groups} | {' | '.join(cells)} |", flush=True)
+def print_line(size, groups, result, reference):
+    forms = "{:.0f} MiB", "{:.2f} µs", "{:.2f} µs", "{:,.0f}", "{:.1f} ms"
+    cells = [f"{form.format(ours)}, {ours / theirs:.2f} ×" for form, ours, theirs in zip(forms, result, reference)]
+    print(f"| {size} | {groups} | {' | '.join(cells)} |", flush=True)
 
 
 def main(arguments):
     if not all(word.isdigit() and int(word) >= SIZE for word in arguments):
         sys.exit(__doc__)
     commands = commands_by_slot()
-    reference = measure(commands, SIZE, 0)
-    print("| members | data groups | memory for keys | CPU for a `SET`, one slot | CPU for a `SET`, any slots |")
-    print("|--:|--:|--:|--:|--:|")
-    print_line(SIZE, 0, reference, reference)
-    for size in map(int, arguments or (3, 6, 9)):
-        print_line(size, DATA_GROUPS, measure(commands, size, DATA_GROUPS), reference)
+    groups, reference = measure(commands, SIZE, False)
+    figures = "memory for keys | CPU for a `SET`, one slot | CPU for a `SET`, any slots | per second, any slots"
+    print(f"| members | groups | {figures} | CPU for a plain pipeline of 100 |")
+    print("|--:|--:|--:|--:|--:|--:|--:|")
+    print_line(SIZE, groups, reference, reference)
+    for size in map(int, arguments or (3, 5, 6)):
+        print_line(size, *measure(commands, size, True), reference)
 
 
 if __name__ == "__main__":

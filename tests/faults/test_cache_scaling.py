@@ -1,4 +1,4 @@
-"""A cluster spreads its cache, grows from three members to nine, shrinks again, and gathers the cache in group 0.
+"""A cluster spreads its cache, grows from three members to nine, spreads it again, shrinks, and gathers it in group 0.
 
 Every ten seconds a member is killed, paused or partitioned. A command that fails is run again. All plain clients use
 the first three members, each of which has a third of the data groups when there are nine.
@@ -123,7 +123,7 @@ class Scaling:
 
     def spread(self):
         self.command("slots", "spread", "--database=0", "--force")
-        assert self.groups_with_slots() == set(self.cluster.data_group_ids)
+        assert len(self.groups_with_slots() - {0}) == len(self.cluster.members)
 
     def grow(self):
         cluster = self.cluster
@@ -224,6 +224,7 @@ def test_three_to_nine_members_and_back(enter, postgres, keys):
     scaling, began = Scaling(cluster, [orders, jobs]), time.monotonic()
     scaling.spread()
     scaling.grow()
+    scaling.spread()
     scaling.call("nine members have all keys", stored.check)
     scaling.shrink()
     scaling.gather()

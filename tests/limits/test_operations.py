@@ -58,7 +58,7 @@ def test_data_groups(cluster):
 
     redis, keys = redis_client(cluster, 0), range(2_000)
     redis.mset({key: key for key in keys})
-    cluster.spread_slots()
+    cluster.admin("slots", "spread", "--groups=256", *cluster.sharding_flags())
     ranges = json.loads(cluster.admin("slots", "list", "--json"))["ranges"]
     assert {it["group"] for it in ranges} == set(cluster.data_group_ids)
     assert [int(redis.get(key)) for key in keys] == list(keys)

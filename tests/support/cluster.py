@@ -175,9 +175,16 @@ class Cluster:
             self.data_group_ids = range(FIRST_DATA_GROUP, FIRST_DATA_GROUP + len(self.data_group_ids) + count)
 
     def spread_slots(self, database=0):
-        """Moves a database into the data groups, if there are any. It must be the one of `--redis-cluster-database`."""
-        if self.data_group_ids:
-            self.admin("slots", "spread", *self.sharding_flags(database))
+        """Moves a database into the data groups, if there are any. It must be the one of `--redis-cluster-database`.
+
+        This adds no groups, so they can be fewer than the members.
+        """
+        if not self.data_group_ids:
+            return
+        flags = self.sharding_flags(database)
+        if flags and len(self.data_group_ids) < max(len(self.members), SIZE):
+            flags.append(f"--groups={len(self.data_group_ids)}")
+        self.admin("slots", "spread", *flags)
 
     def move_slots(self, slots, group, database=0):
         """Moves a range of slots, or that of a `{tag}`."""

@@ -33,7 +33,7 @@ use crate::format::cut::Fence;
 use crate::format::time::{Report, Time};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::memory::MemoryUse;
-use crate::placement::{Placement, Transferred};
+use crate::placement::{Placement, Stripe, Transferred};
 use crate::store::list::StoredState;
 use crate::store::{Input, LeaderRequest, Op, Query};
 use crate::system::MemberRecord;
@@ -575,6 +575,7 @@ pub(super) struct Progress {
     /// Whether a quorum is known to have `config` on disk. Until then, a voter that it left out may still be needed.
     pub(super) settled: bool,
     pub(super) placement: Arc<Placement>,
+    pub(super) stripe: Stripe,
     /// Whether this cluster has continued from the data of another, by a promotion or a restore.
     pub(super) has_parent: bool,
     /// This member leads and has applied everything that earlier leaders committed.

@@ -26,6 +26,7 @@
 pub(crate) mod op;
 pub(crate) mod planner;
 mod status;
+mod stripe;
 #[cfg(test)]
 mod tests;
 pub(crate) mod voters;
@@ -36,6 +37,7 @@ use triune_consensus::Configuration;
 use triune_transport::{GroupId, NodeId};
 
 pub use self::status::{GroupPlacement, PlacementStatus, Transferred, Wait};
+pub use self::stripe::Stripe;
 pub use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
 use crate::random::mix;
 

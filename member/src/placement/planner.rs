@@ -6,6 +6,9 @@
 //! 3. evens out the number of groups on the members, to within one where the zones allow it;
 //! 4. once nothing moves, evens out the preferred leaders.
 //!
+//! Steps 3 and 4 first consider only the [stripe](super::Stripe), and then all groups without making the stripe less
+//! even. So a stripe of one group for each member has three replicas and one leader on each.
+//!
 //! Each step changes one voter and improves on the last, so a new member causes only its own share of moves. A member
 //! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
 //! zone the majority.
@@ -96,6 +99,8 @@ pub(crate) struct Group {
     pub(crate) voters: Vec<NodeId>,
     /// Whether the group has yet to confirm `target`.
     pub(crate) is_moving: bool,
+    /// Whether the group belongs to the [`Stripe`](super::Stripe).
+    pub(crate) is_in_stripe: bool,
     /// The size of one replica.
     pub(crate) bytes: u64,
     /// The memory that a new replica needs.
@@ -140,6 +145,13 @@ impl Load<'_> {
         self.spare_bytes = self.spare_bytes.saturating_sub(group.bytes);
         self.spare_memory_bytes = self.spare_memory_bytes.saturating_sub(group.memory_bytes);
     }
+}
+
+/// The groups that a step counts and evens out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    Stripe,
+    All,
 }
 
 /// One group's preferred leadership passes from one host to another.
@@ -189,20 +201,15 @@ impl<'a> Plan<'a> {
         for group in 0..self.before.len() {
             while self.separate_zones(group) {}
         }
-        // A host that has nothing to give is not considered again. That bounds the work, and the next plan starts
-        // afresh.
-        let mut donors: BTreeSet<_> = (0..self.hosts.len()).filter(|host| self.is_up(*host)).collect();
-        while let Some(&donor) = donors.iter().max_by_key(|host| self.hosts[**host].groups.len()) {
-            if !self.unload(donor) {
-                donors.remove(&donor);
-            }
-        }
+        self.spread_replicas(Scope::Stripe);
+        self.spread_replicas(Scope::All);
 
         // Step 4 waits until no voter changes. New groups need no copy, so their leaders are spread immediately.
         let stays = |group: usize| !self.before[group].is_moving && self.added(group).next().is_none();
         let are_all_new = self.before.iter().all(|group| group.target.is_empty());
         if (0..self.before.len()).all(stays) || are_all_new {
-            self.spread_leaders();
+            self.spread_leaders(Scope::Stripe);
+            self.spread_leaders(Scope::All);
         }
         self
     }
@@ -305,18 +312,35 @@ impl<'a> Plan<'a> {
         true
     }
 
+    /// Takes step 3.
+    fn spread_replicas(&mut self, scope: Scope) {
+        // A host that has nothing to give is not considered again. That bounds the work, and the next plan starts
+        // afresh.
+        let may_give = |host: &usize| self.is_up(*host) && self.count(&self.hosts[*host].groups, scope) >= 2;
+        let mut donors: BTreeSet<_> = (0..self.hosts.len()).filter(may_give).collect();
+        while let Some(&donor) = donors.iter().max_by_key(|host| self.load_of(**host, scope)) {
+            if !self.unload(donor, scope) {
+                donors.remove(&donor);
+            }
+        }
+    }
+
     /// Gives one of the donor's groups to a host that has at least two fewer. Returns whether there was one.
-    fn unload(&mut self, donor: usize) -> bool {
+    fn unload(&mut self, donor: usize, scope: Scope) -> bool {
         let Load { host, groups, .. } = &self.hosts[donor];
         let disk = Some(host.disk);
+        let count = self.count(groups, scope);
         let mut takers: Vec<_> =
-            (0..self.hosts.len()).filter(|host| self.hosts[*host].groups.len() + 2 <= groups.len()).collect();
-        takers.sort_by_key(|host| self.hosts[*host].groups.len());
-        let fits = |group: usize, taker| {
+            (0..self.hosts.len()).filter(|host| self.count(&self.hosts[*host].groups, scope) + 2 <= count).collect();
+        takers.sort_by_cached_key(|host| self.load_of(*host, scope));
+        let fits = |group: usize, taker: usize| {
+            // Groups grow, and this move is optional. So the recipient needs space for twice the group's size. A group of
+            // the stripe can be a third of all that a member holds, and would then never move.
+            let replicas = if self.before[group].is_in_stripe { 1 } else { 2 };
             !self.before[group].is_moving
+                && self.may_pass(group, scope, groups, &self.hosts[taker].groups)
                 && self.may_take(group, taker)
-                // Groups grow, and this move is optional. So the recipient needs space for twice the group's size.
-                && self.hosts[taker].has_space_for(&self.before[group], 2)
+                && self.hosts[taker].has_space_for(&self.before[group], replicas)
                 && self.voters_in_zone(group, taker, disk) <= self.voters_in_zone(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));
@@ -329,23 +353,24 @@ impl<'a> Plan<'a> {
     ///
     /// The two may have no group in common. A leadership then passes along a chain: each host in between takes one
     /// group and gives another, so its own count stays.
-    fn spread_leaders(&mut self) {
-        let mut led: Vec<Vec<usize>> = vec![Vec::new(); self.hosts.len()];
+    fn spread_leaders(&mut self, scope: Scope) {
+        let mut led = vec![BTreeSet::new(); self.hosts.len()];
         for (group, target) in self.targets.iter().enumerate() {
             if let Some(host) = target.first().and_then(|disk| self.position_of.get(disk)) {
-                led[*host].push(group);
+                led[*host].insert(group);
             }
         }
 
-        let mut donors: BTreeSet<_> = (0..self.hosts.len()).collect();
-        while let Some(&donor) = donors.iter().max_by_key(|host| led[**host].len()) {
-            let chain = self.find_chain(&led, donor, |host| led[host].len() + 2 <= led[donor].len());
+        let mut donors: BTreeSet<_> =
+            (0..self.hosts.len()).filter(|host| self.count(&led[*host], scope) >= 2).collect();
+        while let Some(&donor) = donors.iter().max_by_key(|host| self.count(&led[**host], scope)) {
+            let chain = self.find_chain(&led, donor, scope);
             if chain.is_empty() {
                 donors.remove(&donor);
             }
             for Shift { group, from, to } in chain {
-                led[from].retain(|other| *other != group);
-                led[to].push(group);
+                led[from].remove(&group);
+                led[to].insert(group);
                 let leader = self.hosts[to].host.disk;
                 self.targets[group].sort_by_key(|disk| *disk != leader);
                 self.touch(group);
@@ -353,16 +378,17 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Searches breadth first for the shortest chain from `donor` to a host that `is_taker` accepts. `led` has the groups
-    /// that each host leads. Returns the chain from its end, or nothing if there is none.
-    fn find_chain(&self, led: &[Vec<usize>], donor: usize, is_taker: impl Fn(usize) -> bool) -> Vec<Shift> {
+    /// Searches breadth first for the shortest chain from `donor` to a host that leads at least two groups fewer. `led`
+    /// has the groups that each host leads. Returns the chain from its end, or nothing if there is none.
+    fn find_chain(&self, led: &[BTreeSet<usize>], donor: usize, scope: Scope) -> Vec<Shift> {
+        let is_taker = |host: usize| self.count(&led[host], scope) + 2 <= self.count(&led[donor], scope);
         // Each host that was reached, with the shift that reached it.
         let mut reached: BTreeMap<usize, Shift> = BTreeMap::new();
         let mut queue = VecDeque::from([donor]);
         while let Some(from) = queue.pop_front() {
             for &group in &led[from] {
                 for to in self.members_of(group) {
-                    if to == donor || reached.contains_key(&to) {
+                    if to == donor || reached.contains_key(&to) || !self.may_pass(group, scope, &led[from], &led[to]) {
                         continue;
                     }
                     let shift = Shift { group, from, to };
@@ -377,6 +403,29 @@ impl<'a> Plan<'a> {
         Vec::new()
     }
 
+    /// Whether a step of this scope may pass `group` from a host that has the groups `from` to one that has `to`.
+    fn may_pass(&self, group: usize, scope: Scope, from: &BTreeSet<usize>, to: &BTreeSet<usize>) -> bool {
+        let is_in_stripe = self.before[group].is_in_stripe;
+        match scope {
+            Scope::Stripe => is_in_stripe,
+            Scope::All => !is_in_stripe || self.count(from, Scope::Stripe) > self.count(to, Scope::Stripe),
+        }
+    }
+
+    /// Counts those of `groups` that are in the scope.
+    fn count(&self, groups: &BTreeSet<usize>, scope: Scope) -> usize {
+        match scope {
+            Scope::Stripe => groups.iter().filter(|group| self.before[**group].is_in_stripe).count(),
+            Scope::All => groups.len(),
+        }
+    }
+
+    /// Orders the hosts by their groups in the scope, and then by all their groups.
+    fn load_of(&self, host: usize, scope: Scope) -> (usize, usize) {
+        let groups = &self.hosts[host].groups;
+        (self.count(groups, scope), groups.len())
+    }
+
     /// The best host to join the group in place of `old`: from the emptiest zone, and then with the fewest groups.
     fn best_host(&self, group: usize, old: Option<NodeId>) -> Option<usize> {
         self.best_among(0..self.hosts.len(), group, old)
@@ -386,7 +435,8 @@ impl<'a> Plan<'a> {
     fn best_among(&self, hosts: impl Iterator<Item = usize>, group: usize, old: Option<NodeId>) -> Option<usize> {
         let able = hosts.filter(|host| self.may_take(group, *host));
         let mut ranked: Vec<_> = able.collect();
-        ranked.sort_by_cached_key(|host| (self.voters_in_zone(group, *host, old), self.hosts[*host].groups.len()));
+        let scope = if self.before[group].is_in_stripe { Scope::Stripe } else { Scope::All };
+        ranked.sort_by_cached_key(|host| (self.voters_in_zone(group, *host, old), self.load_of(*host, scope)));
         ranked.into_iter().find(|host| self.keeps_zones(group, old, Some(*host)))
     }
 

@@ -74,6 +74,61 @@ fn among_a_thousand_members_a_new_one_causes_only_its_own_share_of_moves() {
     assert_even(&hosts(1_001, 5), &groups);
 }
 
+/// Makes the first `count` groups the stripe.
+fn stripe(groups: &mut [Group], count: u64) {
+    for (number, group) in (0..).zip(groups) {
+        group.is_in_stripe = number < count;
+    }
+}
+
+fn assert_stripe_is_even(hosts: &[Host], groups: &[Group]) {
+    assert_even(hosts, &Vec::from_iter(groups.iter().filter(|group| group.is_in_stripe).cloned()));
+}
+
+#[test]
+fn the_stripe_stays_even_among_other_groups_while_the_cluster_grows_and_shrinks() {
+    for (zones, sizes) in [(0, &[3, 4, 5, 6, 9, 8, 7, 4][..]), (3, &[3, 6, 9, 6, 3])] {
+        let mut groups = founded(&hosts(3, zones), 24);
+        for &size in sizes {
+            let hosts = hosts(size, zones);
+            settle(&hosts, &mut groups, 3);
+            if groups[0].is_in_stripe {
+                assert_stripe_is_even(&hosts, &groups);
+            }
+            stripe(&mut groups, size);
+            settle(&hosts, &mut groups, 3);
+            assert_stripe_is_even(&hosts, &groups);
+            assert_even(&hosts, &groups);
+        }
+    }
+}
+
+#[test]
+fn each_member_leads_one_group_of_the_stripe_again_after_any_was_replaced_and_has_returned() {
+    for total in [6, 7, 24] {
+        let mut hosts = hosts(6, 0);
+        let mut groups = founded(&hosts, total);
+        stripe(&mut groups, 6);
+        for dead in 0..hosts.len() {
+            hosts[dead].state = HostState::Dead;
+            settle(&hosts, &mut groups, 3);
+            assert_stripe_is_even(&[&hosts[..dead], &hosts[dead + 1..]].concat(), &groups);
+            hosts[dead].state = HostState::Up;
+            settle(&hosts, &mut groups, 3);
+            assert_stripe_is_even(&hosts, &groups);
+        }
+    }
+}
+
+#[test]
+fn a_new_member_takes_its_share_of_a_stripe_that_fills_the_others() {
+    let mut groups = Vec::from_iter(founded(&hosts(3, 0), 4).into_iter().map(|it| Group { memory_bytes: 100, ..it }));
+    stripe(&mut groups, 4);
+    let mut hosts = hosts(4, 0);
+    hosts[3].spare_memory_bytes = 300;
+    assert_eq!(Plan::new(&hosts, &groups, 3).balanced().changes().count(), 3);
+}
+
 #[test]
 fn zones_are_separated_as_soon_as_they_exist() {
     let mut groups = founded(&hosts(6, 1), 8);

@@ -48,6 +48,7 @@ pub use crate::format::rewind::{Jump, Rewound};
 use crate::ids::CommandId;
 pub use crate::ids::Ticket;
 use crate::limits::LimitValues;
+use crate::placement::Stripe;
 pub use crate::random::Rng;
 use crate::users::Account;
 pub use crate::value::{Message, Value};
@@ -118,6 +119,7 @@ pub struct Capabilities<E: Engine> {
 
     coordinate: fn(&mut dyn AllGroups),
     on_gossip: fn(&mut E, GroupId, Bytes),
+    stripe: fn(&E) -> Stripe,
     backup_guard: fn() -> Option<BackupGuard<E>>,
 
     begin: fn(&mut E, &mut Context<E>, Epoch),
@@ -175,6 +177,7 @@ impl<E: Engine> Capabilities<E> {
 
         coordinate: |_| {},
         on_gossip: |_, _, _| {},
+        stripe: |_| Stripe::default(),
         backup_guard: || None,
 
         begin: |_, _, _| {},
@@ -298,6 +301,7 @@ impl<E: Engine> Capabilities<E> {
         Self {
             coordinate: |groups| E::coordinate(&mut GroupsOf::new(groups)),
             on_gossip: E::on_gossip,
+            stripe: E::stripe,
             backup_guard: E::backup_guard,
             ..self
         }

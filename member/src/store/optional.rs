@@ -15,6 +15,7 @@ use super::status::Status;
 use crate::error::{AuthError, RequestError, StateError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::placement::Stripe;
 use crate::random::Rng;
 use crate::users::Account;
 
@@ -184,6 +185,11 @@ pub trait MultiGroup: Engine {
     fn coordinate(groups: &mut impl Groups<Self>) {}
     /// Handles what the leader of a data group has [published](Context::publish). Every store of group 0 gets it.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
+    /// The data groups over which the store divides its load evenly. It is called in group 0 after every batch of
+    /// entries, so it must be quick. At most one store of a member has a stripe.
+    fn stripe(&self) -> Stripe {
+        Stripe::default()
+    }
     /// How a backup keeps this store consistent across groups. A store whose groups are independent needs no guard.
     fn backup_guard() -> Option<BackupGuard<Self>> {
         None

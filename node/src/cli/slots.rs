@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use triune_cache::{SLOTS, slot};
 use triune_console::{counted, size, utc};
+use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 
 use super::admin::AdminClient;
 use super::client::Target;
@@ -43,9 +44,13 @@ pub(super) enum Action {
         #[command(flatten)]
         options: Options,
     },
-    /// Shard one database over the data groups, so that each of its keys is on three members. Adds data groups if there
-    /// are none. That database then has the rules of Redis Cluster, and the others do not change; see --dry-run
+    /// Shard one database over one data group for each member, so that each of its keys is on three members. Adds data
+    /// groups if there are too few. Run it again after you add members. That database then has the rules of Redis
+    /// Cluster, and the others do not change; see --dry-run
     Spread {
+        /// Number of data groups to use. More groups make pipelines slower [default: one for each member, at least 3]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(DATA_GROUPS_MAX)))]
+        groups: Option<u32>,
         #[command(flatten)]
         sharding: Sharding,
         #[command(flatten)]
@@ -90,11 +95,12 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
                 MoveSlots { first: *slots.start(), last: *slots.end(), to, database, force, dry_run: options.dry_run };
             change(path::SLOTS_MOVE, &request, &options).await?
         }
-        Action::Spread { sharding: Sharding { database, force }, options } => {
-            change(path::SLOTS_SPREAD, &ArrangeSlots { database, force, dry_run: options.dry_run }, &options).await?
+        Action::Spread { groups, sharding: Sharding { database, force }, options } => {
+            let request = ArrangeSlots { groups, database, force, dry_run: options.dry_run };
+            change(path::SLOTS_SPREAD, &request, &options).await?
         }
         Action::Gather(options) => {
-            let request = ArrangeSlots { database: None, force: false, dry_run: options.dry_run };
+            let request = ArrangeSlots { dry_run: options.dry_run, ..ArrangeSlots::default() };
             change(path::SLOTS_GATHER, &request, &options).await?
         }
     };
@@ -156,7 +162,7 @@ async fn follow(admin: &mut AdminClient, mut slots: Slots) -> anyhow::Result<Slo
 }
 
 fn describe_plan(plan: &SlotPlan) -> String {
-    let SlotPlan { database, slots, new_groups, before, after, members, cross_slot } = plan;
+    let SlotPlan { database, slots, new_groups, before, after, members, is_uneven, cross_slot } = plan;
     let mut lines = vec![format!(
         "Moving {}: database {database} is in {}, and will be in {}.",
         counted(*slots, "slot"),
@@ -164,7 +170,20 @@ fn describe_plan(plan: &SlotPlan) -> String {
         describe_holders(after)
     )];
     if *new_groups > 0 {
-        lines.push(format!("This adds {new_groups} data groups, which new topics use too. They cannot be removed."));
+        let new_groups = counted((*new_groups).into(), "data group");
+        lines.push(format!("This adds {new_groups}, which new topics use too. Groups cannot be removed."));
+    }
+    if after.groups.len() > before.groups.len() && members.len() <= DATA_VOTERS {
+        lines.push(format!(
+            "With {}, spreading gains nothing, because each still stores every key.\n    It costs about half of the \
+             rate of pipelined writes. Add members first.",
+            counted(members.len() as u64, "member")
+        ));
+    }
+    if *is_uneven {
+        lines.push(
+            "The cluster also moves replicas of these groups, so memory ends up more even than below.".to_owned(),
+        );
     }
     lines.push(format!(
         "Its keys tolerate the failure of {} now, and of {} afterwards.",

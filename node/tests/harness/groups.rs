@@ -72,9 +72,10 @@ impl Cluster {
         self.command_succeeds(&format!("slots move {slots} --to {group} {}", self.sharding_flags()));
     }
 
-    /// Spreads the cluster port's database over the data groups, and waits until group 0 has none of its slots.
+    /// Spreads the cluster port's database over all data groups, and waits until group 0 has none of its slots.
     pub fn spread_slots(&self) {
-        self.command_succeeds(&format!("slots spread {}", self.sharding_flags()));
+        let count = until("the groups are listed", || self.groups(self.running()[0])).len() - 1;
+        self.command_succeeds(&format!("slots spread --groups {count} {}", self.sharding_flags()));
     }
 
     fn sharding_flags(&self) -> String {

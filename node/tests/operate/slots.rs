@@ -65,8 +65,8 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     assert_eq!(run(&cluster, 0, "slots gather").unwrap().trim_end(), "The slots are already in place.");
     let plan = run(&cluster, 0, "slots spread --database 0 --dry-run").unwrap();
     for part in [
-        "database 0 is in group 0 on 1 member, and will be in 24 groups on 1 member",
-        "This adds 24 data groups",
+        "database 0 is in group 0 on 1 member, and will be in 3 groups on 1 member",
+        "This adds 3 data groups",
         "the failure of 0 members now, and of 0 afterwards",
         "three log rounds",
         "CROSSSLOT",
@@ -82,7 +82,7 @@ fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
     assert!(run(&cluster, 0, "slots spread --database 0 --no-wait").unwrap().contains("The slots are moving"));
     run(&cluster, 0, "slots spread").unwrap();
     let list = run(&cluster, 0, "slots list").unwrap();
-    assert_eq!(list.lines().count(), 2 + 24, "{list}");
+    assert_eq!(list.lines().count(), 2 + 3, "{list}");
     assert_eq!(run(&cluster, 0, "slots spread").unwrap().trim_end(), "The slots are already in place.");
     assert!(run(&cluster, 0, "slots gather --dry-run").unwrap().contains("will be in group 0"));
     assert_eq!(run(&cluster, 0, "slots list").unwrap(), list);
@@ -115,6 +115,7 @@ fn a_spread_that_would_break_requests_of_any_member_needs_force() {
     let plan = run(&cluster, second, "slots spread --database 0 --dry-run").unwrap();
     assert!(plan.contains("seen 4 requests that would fail") && plan.contains(examples), "{plan}");
     assert!(plan.contains("the failure of 1 member now, and of 1 afterwards"), "{plan}");
+    assert!(plan.contains("With 3 members, spreading gains nothing") && plan.contains("half of the rate"), "{plan}");
 
     let rejection = run(&cluster, third, "slots spread --database 0").unwrap_err();
     assert!(rejection.contains(examples) && rejection.contains("--force"), "{rejection}");
@@ -192,10 +193,11 @@ fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
     for key in 0..40 {
         assert_eq!(call(&cluster, 0, &format!("SETRANGE {key} {} x", 4 << 20)), ":4194305");
     }
-    let rejection =
-        until("the member reports its keys", || run(&cluster, 0, "slots spread --database 0 --dry-run").err());
+    let rejection = until("the member reports its keys", || {
+        run(&cluster, 0, "slots spread --database 0 --groups 1 --dry-run").err()
+    });
     assert!(rejection.contains("the keys would not fit on m0") && rejection.contains("--memory-budget"), "{rejection}");
-    for line in ["slots spread --database 0", "slots move 0-16383 --to 2000 --database 0"] {
+    for line in ["slots spread --database 0 --groups 1", "slots move 0-16383 --to 2000 --database 0"] {
         assert!(run(&cluster, 0, line).unwrap_err().contains("would not fit"));
     }
     assert!(!run(&cluster, 0, "slots list").unwrap().contains("2000"));

@@ -48,6 +48,7 @@ use std::sync::Arc;
 
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
+use triune_member::placement::Stripe;
 use triune_member::store::{
     Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
     LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties, Resources,
@@ -541,6 +542,11 @@ impl Diagnostics for CacheStore {
 }
 
 impl MultiGroup for CacheStore {
+    /// The groups of the goal, so that their replicas can move before they have keys.
+    fn stripe(&self) -> Stripe {
+        self.durable.ownership().goal.spans().iter().map(|span| span.group()).collect()
+    }
+
     /// While a slot moves, views from different moments could have its keys in two groups, or in none.
     fn backup_guard() -> Option<BackupGuard<Self>> {
         let version = |reply: CacheReply| match reply {

@@ -123,6 +123,7 @@ impl State {
             config_index: first.applied.config_index,
             settled: first.applied.is_settled(),
             placement: Arc::clone(&tables.placement),
+            stripe: first.stores.stripe(),
             has_parent: tables.parent != 0,
             established: first.established,
         }));

@@ -16,6 +16,7 @@ use triune_transport::{GroupId, Nanos};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::placement::Stripe;
 use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Effect, Engine, Event, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest,
@@ -112,6 +113,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn stored_bytes(&self) -> u64;
     fn memory_bytes(&self) -> u64;
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
+    fn stripe(&self) -> Stripe;
     fn can_defer_flush(&self) -> bool;
     fn flush_overhead(&self) -> Option<usize>;
     fn is_removing_rows(&self) -> bool;
@@ -239,6 +241,10 @@ impl<E: Engine> Instance for E {
 
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         (E::CAPABILITIES.on_gossip)(self, group, gossip);
+    }
+
+    fn stripe(&self) -> Stripe {
+        (E::CAPABILITIES.stripe)(self)
     }
 
     fn can_defer_flush(&self) -> bool {

@@ -19,6 +19,7 @@ use super::instance::{Instance, Loaded, Outbox};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::placement::Stripe;
 use crate::store::status::Status;
 use crate::store::{
     Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest, Notice, Op, Origin,
@@ -226,6 +227,10 @@ impl Stores {
 
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.all().map(Instance::memory_bytes).sum()
+    }
+
+    pub(crate) fn stripe(&self) -> Stripe {
+        self.all().map(Instance::stripe).find(|stripe| *stripe != Stripe::default()).unwrap_or_default()
     }
 
     pub(crate) fn on_gossip(&mut self, group: GroupId, gossip: &Bytes) {

@@ -1,4 +1,4 @@
-//! Predicts what a change of the slot map does to each member, and whether the keys fit. It is a pure function.
+//! Chooses the groups of a spread, and predicts what a change of the slot map does to each member. All functions are pure.
 //!
 //! Keys are not indexed by slot, so it assumes that a group's keys are spread evenly over its slots. They are on every
 //! member that stores the group. The databases that are not sharded stay in group 0.
@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::internal::partition::SlotMap;
+use triune_cache::internal::partition::{Ownership, SlotMap};
 use triune_cache::internal::store::KeyspaceSize;
 use triune_console::{Group, Groups, Member, MemberLoad, size};
 use triune_member::placement::{DATA_VOTERS, FIRST_DATA_GROUP};
+use triune_transport::GroupId;
 
 use super::types::{CrossSlotRequests, MemberKeys, SlotHolders, SlotPlan};
 
@@ -90,6 +91,7 @@ impl<'a> Migration<'a> {
             before: self.holders_of(self.map),
             after: self.holders_of(self.goal),
             members: self.members.iter().map(describe).collect(),
+            is_uneven: false,
             cross_slot: self.cross_slot_requests(),
         }
     }
@@ -175,14 +177,54 @@ impl<'a> Holder<'a> {
     }
 }
 
-/// Adds `count` data groups to a cluster that has none, evenly over its members. The planner also considers their zones.
-pub(super) fn assume_data_groups(groups: &mut Groups, count: u32) {
-    let staying = groups.members.iter().filter(|member| member.is_started && !member.is_leaving);
-    let names = Vec::from_iter(staying.map(|member| member.name.clone()));
-    for n in 0..count {
-        let voters = names.iter().cycle().skip(n as usize).take(DATA_VOTERS.min(names.len())).cloned().collect();
-        groups.groups.push(Group { group: FIRST_DATA_GROUP.0 + n, is_data: true, voters, ..Group::default() });
+/// Adds `count` data groups, each on the `hosts` that have the fewest. The planner also considers their zones.
+pub(super) fn assume_data_groups(groups: &mut Groups, hosts: &[String], count: u32) {
+    for _ in 0..count {
+        let existing = Vec::from_iter(groups.data());
+        let mut voters = hosts.to_vec();
+        voters.sort_by_cached_key(|name| replicas_on(name, &existing));
+        voters.truncate(DATA_VOTERS);
+        let group = FIRST_DATA_GROUP.0 + existing.len() as u32;
+        groups.groups.push(Group { group, is_data: true, voters, ..Group::default() });
     }
+}
+
+/// Chooses `count` data groups for the slots. Those that have some come first, so a repeated spread moves nothing. The
+/// others are those that leave the planner the fewest replicas and leaders to move.
+pub(super) fn choose_groups(groups: &Groups, ownership: &Ownership, count: u32) -> Vec<GroupId> {
+    let in_goal = slots_by_group(&ownership.goal);
+    let in_use = slots_by_group(&ownership.layout.map);
+    let mut replicas: BTreeMap<&String, usize> = BTreeMap::new();
+    let mut leaders = BTreeSet::new();
+    let mut rest = Vec::from_iter(groups.data());
+    let mut chosen = Vec::new();
+    for _ in 0..count {
+        let cost = |group: &&Group| {
+            let loads = voters_of(group).iter().map(|name| replicas.get(name).copied().unwrap_or(0));
+            let is_new = [&in_goal, &in_use].map(|slots| !slots.contains_key(&group.group));
+            (is_new, loads.clone().max(), loads.sum::<usize>(), leaders.contains(&voters_of(group).first()))
+        };
+        let Some(best) = rest.iter().copied().min_by_key(cost) else { break };
+        rest.retain(|group| group.group != best.group);
+        for name in voters_of(best) {
+            *replicas.entry(name).or_default() += 1;
+        }
+        leaders.insert(voters_of(best).first());
+        chosen.push(GroupId(best.group));
+    }
+    chosen
+}
+
+/// Whether one of the `hosts` stores at least two more of the data groups in `map` than another.
+pub(super) fn is_uneven(groups: &Groups, hosts: &[String], map: &SlotMap) -> bool {
+    let slots = slots_by_group(map);
+    let used = Vec::from_iter(groups.data().filter(|group| slots.contains_key(&group.group)));
+    let counts = hosts.iter().map(|name| replicas_on(name, &used));
+    counts.clone().max().unwrap_or(0) >= counts.min().unwrap_or(0) + 2
+}
+
+fn replicas_on(name: &String, groups: &[&Group]) -> usize {
+    groups.iter().filter(|group| voters_of(group).contains(name)).count()
 }
 
 fn slots_by_group(map: &SlotMap) -> BTreeMap<u32, u64> {
@@ -218,7 +260,6 @@ const EXAMPLES_MAX: usize = 6;
 mod tests {
     use triune_cache::internal::partition::Span;
     use triune_cache::internal::service::Survey;
-    use triune_transport::GroupId;
 
     use super::*;
 
@@ -349,10 +390,35 @@ mod tests {
     fn groups_that_are_yet_to_be_added_are_assumed_to_be_even() {
         let mut cluster = Cluster::new(&gathered());
         cluster.groups.groups.truncate(1);
-        assume_data_groups(&mut cluster.groups, 24);
-        let ids = Vec::from_iter(cluster.groups.data().map(|group| GroupId(group.group)));
-        let plan = cluster.plan(&gathered(), &gathered().spread(&ids));
+        let hosts = Vec::from_iter(cluster.groups.members.iter().map(|member| member.name.clone()));
+        assume_data_groups(&mut cluster.groups, &hosts[..3], 3);
+        let ids = |groups: &Groups| Vec::from_iter(groups.data().map(|group| GroupId(group.group)));
+        assert!(is_uneven(&cluster.groups, &hosts, &gathered().spread(&ids(&cluster.groups))));
+
+        assume_data_groups(&mut cluster.groups, &hosts, 3);
+        let goal = gathered().spread(&ids(&cluster.groups));
+        assert!(!is_uneven(&cluster.groups, &hosts, &goal));
+        let plan = cluster.plan(&gathered(), &goal);
         assert!(plan.members.iter().all(|member| member.keys_after.abs_diff(8192) < 12), "{plan:?}");
+    }
+
+    #[test]
+    fn a_spread_keeps_its_groups_and_adds_those_on_the_other_members() {
+        let group = |(group, voters): (u32, &str)| {
+            let voters = voters.chars().map(String::from).collect();
+            Group { group, is_data: true, voters, ..Group::default() }
+        };
+        let groups = (2000..).zip(["abc", "abd", "bca", "def", "efd"]).map(group).collect();
+        let groups = Groups { groups, ..Groups::default() };
+        let choose = |goal: &[u32], count| {
+            let goal = gathered().spread(&Vec::from_iter(goal.iter().copied().map(GroupId)));
+            let chosen = choose_groups(&groups, &Ownership { goal, ..Ownership::default() }, count);
+            Vec::from_iter(chosen.into_iter().map(|group| group.0))
+        };
+        assert_eq!(choose(&[0], 4), [2000, 2003, 2002, 2004]);
+        assert_eq!(choose(&[2000, 2001], 2), [2000, 2001]);
+        assert_eq!(choose(&[2001, 2002], 3), [2001, 2002, 2003]);
+        assert_eq!(choose(&[2001, 2002, 2004], 2), [2001, 2004]);
     }
 
     #[test]

@@ -10,13 +10,14 @@ use triune_cache::internal::partition::{Ownership, SlotMap, Span, Step};
 use triune_cache::internal::store::{CacheReply, CacheStore, Op, Query};
 use triune_console::{Group, Groups, counted};
 use triune_member::api::{Call, FIRST_GROUP};
+use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 use triune_transport::GroupId;
 
 use super::access::{Body, Root};
 use super::error::{ApiError, ApiResult, Json};
 use super::groups::{change_placement, local_groups};
-use super::slot_plan::{Migration, assume_data_groups};
-use super::types::{ArrangeSlots, GrowGroups, MoveSlots, SlotMove, SlotPlan, SlotRange, Slots};
+use super::slot_plan::{Migration, assume_data_groups, choose_groups, is_uneven};
+use super::types::{ArrangeSlots, MoveSlots, SlotMove, SlotPlan, SlotRange, Slots};
 
 pub(super) async fn list(root: Root) -> ApiResult<Slots> {
     Ok(Json(State::read(&root).await?.describe()))
@@ -34,7 +35,7 @@ pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> Ap
     let span = Span::new(first..=last, GroupId(to));
     let is_first = state.sharded_database().is_none();
     if !is_first || span.group() != FIRST_GROUP {
-        state.choose_database(&root, &ArrangeSlots { database, force, dry_run }).await?;
+        state.choose_database(&root, &ArrangeSlots { groups: None, database, force, dry_run }).await?;
     }
     let goal = state.ownership.goal.with(span);
     let plan = state.plan(&root, &goal).await?;
@@ -57,20 +58,24 @@ pub(super) async fn spread(root: Root, Body(request): Body<ArrangeSlots>) -> Api
     let mut state = State::read(&root).await?;
     state.choose_database(&root, &request).await?;
     let dry_run = request.dry_run;
-    let mut new_groups = 0;
-    if state.groups.data().next().is_none() {
-        new_groups = GrowGroups::enough_for(GrowGroups::MEMBERS_DEFAULT.max(state.groups.members.len() as u32));
+    // Each log entry has a fixed cost, so more groups than leaders would only divide the clients' batches.
+    let count = request.groups.unwrap_or(state.hosts.len().max(DATA_VOTERS) as u32);
+    if !(1..=DATA_GROUPS_MAX).contains(&count) {
+        return Err(ApiError::bad_request(format!("the number of groups must be from 1 to {DATA_GROUPS_MAX}")));
+    }
+    let new_groups = count.saturating_sub(state.groups.data().count() as u32);
+    if new_groups > 0 {
         // Groups cannot be removed, so a spread that does not fit must be rejected before they are added.
         let mut assumed = state.clone();
-        assume_data_groups(&mut assumed.groups, new_groups);
-        let plan = assumed.plan(&root, &assumed.spread_goal()).await?;
+        assume_data_groups(&mut assumed.groups, &state.hosts, new_groups);
+        let plan = assumed.plan(&root, &assumed.spread_goal(count)).await?;
         if dry_run {
             return state.respond(&root, SlotPlan { new_groups, ..plan }, None).await;
         }
-        state.groups = change_placement(&root, Call::AddDataGroups { total: new_groups }).await?.0;
+        state.groups = change_placement(&root, Call::AddDataGroups { total: count }).await?.0;
     }
 
-    let goal = state.spread_goal();
+    let goal = state.spread_goal(count);
     let step = (!dry_run && state.differs_from(&goal)).then(|| Step::SetGoal(goal.clone()));
     let finish = async {
         let plan = state.plan(&root, &goal).await?;
@@ -84,6 +89,8 @@ pub(super) async fn spread(root: Root, Body(request): Body<ArrangeSlots>) -> Api
 struct State {
     ownership: Box<Ownership>,
     groups: Groups,
+    /// The names of the members that can store data groups.
+    hosts: Vec<String>,
 }
 
 impl State {
@@ -91,7 +98,12 @@ impl State {
         root.catch_up().await?;
         let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
         let Some(CacheReply::Ownership(ownership)) = reply.downcast() else { return Err(ApiError::unexpected_reply()) };
-        Ok(Self { ownership, groups: local_groups(root).await?.0 })
+        let groups = local_groups(root).await?.0;
+        let topology = root.topology();
+        let stays_learner = |name: &String| topology.members.iter().any(|it| it.name == *name && it.stays_learner);
+        let staying = groups.members.iter().filter(|member| member.is_started && !member.is_leaving);
+        let hosts = staying.map(|member| member.name.clone()).filter(|name| !stays_learner(name)).collect();
+        Ok(Self { ownership, groups, hosts })
     }
 
     /// Returns the database that has slots outside group 0, or is to get some.
@@ -145,8 +157,8 @@ impl State {
         self.groups.groups.iter().find(|group| group.group == id.0)
     }
 
-    fn spread_goal(&self) -> SlotMap {
-        self.ownership.goal.spread(&Vec::from_iter(self.groups.data().map(|group| GroupId(group.group))))
+    fn spread_goal(&self, count: u32) -> SlotMap {
+        self.ownership.goal.spread(&choose_groups(&self.groups, &self.ownership, count))
     }
 
     /// Whether the cluster has another goal than this one.
@@ -162,7 +174,7 @@ impl State {
         if self.differs_from(goal) {
             migration.check_space().map_err(ApiError::conflict)?;
         }
-        Ok(migration.plan())
+        Ok(SlotPlan { is_uneven: is_uneven(&self.groups, &self.hosts, goal), ..migration.plan() })
     }
 
     /// Proposes `step` if there is one, and returns the resulting state with the plan.

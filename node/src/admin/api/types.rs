@@ -244,6 +244,9 @@ pub(crate) struct SlotPlan {
     pub(crate) before: SlotHolders,
     pub(crate) after: SlotHolders,
     pub(crate) members: Vec<MemberKeys>,
+    /// Whether the groups that get slots are unevenly placed. The cluster then moves some of their replicas, which
+    /// `members` does not show.
+    pub(crate) is_uneven: bool,
     pub(crate) cross_slot: CrossSlotRequests,
 }
 
@@ -279,10 +282,13 @@ pub(crate) struct CrossSlotRequests {
     pub(crate) unreachable: Vec<String>,
 }
 
-/// Begins to spread the slots over the data groups, or to gather them in group 0.
-#[derive(Debug, Deserialize, Serialize)]
+/// Begins to spread the slots over data groups, or to gather them in group 0.
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ArrangeSlots {
+    /// The number of groups that a spread uses. The default is one for each member, and at least three.
+    #[serde(default)]
+    pub(crate) groups: Option<u32>,
     /// The database to shard. It is required unless one is sharded already.
     #[serde(default)]
     pub(crate) database: Option<u8>,

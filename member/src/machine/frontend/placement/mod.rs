@@ -118,6 +118,7 @@ impl Frontend {
             incoming: row.incoming().collect(),
             voters: row.voters().collect(),
             is_moving: row.is_moving(),
+            is_in_stripe: self.state.stripe.contains(*id),
             bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
             // The stores only estimate their memory, so a quarter is added for the allocator's overhead.
             memory_bytes: self

@@ -1,7 +1,8 @@
 //! The differential fuzzer: sends the same random pipelines, cut at random bytes, to a cluster and to `redis-server`.
 //!
 //! It compares replies and keyspace notifications. From time to time the servers exchange all values through `DUMP`
-//! and `RESTORE`. The seed selects the protocol, the database and the member. `tests/clients/redis/test_fuzz.py` runs it.
+//! and `RESTORE`. The seed selects the protocol, the database and the member. `tests/clients/redis/test_fuzz.py` runs it,
+//! and sets `FUZZ_SHARDED` if database 0 is in a data group.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
@@ -59,7 +60,13 @@ type Step = (Vec<String>, Leeway);
 impl Run {
     fn all(&mut self, seed: u64) -> Result<usize, String> {
         let db = if seed % 4 < 2 { 0 } else { 8 };
-        self.grammar.define("db", &format!("{db} | {0} | {db} | {0} | 16 | -1", db + 1));
+        // A key cannot leave the sharded database, and a script or a transaction cannot flush all databases.
+        let is_sharded = std::env::var_os("FUZZ_SHARDED").is_some();
+        let other = if is_sharded && db == 0 { db } else { db + 1 };
+        self.grammar.define("db", &format!("{db} | {other} | {db} | {other} | 16 | -1"));
+        if is_sharded {
+            self.grammar.define("databases", "FLUSHDB <mode>? | NOSUCH <value>* | OBJECT <name> | MEMORY USAGE none");
+        }
         let setup = format!("HELLO {};SELECT {db};FLUSHALL;CONFIG SET notify-keyspace-events EAn", 2 + seed % 2);
         for (client, subscriber) in self.clients.iter_mut().zip(&mut self.subscribers) {
             setup.split(';').for_each(|line| drop(client.call(&exact(line).0)));

@@ -10,6 +10,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from django.core.cache.backends.redis import RedisCache
 
 from clients.redis.programs import framework_program
 from support import HOST
@@ -23,8 +24,8 @@ ROUNDS = [("kill", 0, 1), ("pause", 0, 1), ("pause", 1, 0)]
 
 
 class Round:
-    def __init__(self, cluster, program, name, producer_at, worker_at):
-        self.program = program
+    def __init__(self, cluster, program, name, producer_at, worker_at, path=""):
+        self.program, self.path = program, path
         self.cluster, self.name, self.sent, self.ended = cluster, name, 0, threading.Event()
         self.done_file = cluster.directory / f"{name}.done"
         self.done_file.touch()
@@ -37,7 +38,7 @@ class Round:
         self.sender = background(self.send_steadily)
 
     def start(self, role, member):
-        url = f"redis://{self.cluster.addresses('redis')[member % 3]}"
+        url = f"redis://{self.cluster.addresses('redis')[member % 3]}{self.path}"
         env = {"REDIS_URL": url, "DONE": self.done_file}
         return self.cluster.spawn(f"{self.name}-{role}", [*self.program, role], env=os.environ | env)
 
@@ -83,6 +84,49 @@ def test_features(enter, tmp_path, framework):
     # Unlike the timeout of `run`, this one also stops the workers.
     timeout = ["timeout", "30" if framework == "huey" else "300"]
     subprocess.run([*timeout, *program, *urls], cwd=tmp_path, env=env, check=True)
+
+
+@pytest.mark.parametrize("framework", ["bullmq", "celery", "rq"])
+def test_jobs_in_another_database_outlast_a_spread(cluster, framework):
+    """None of these uses a hash tag by default. Their requests must not make the spread ask for --force either."""
+    program = framework_program(framework, "jobs")
+    cluster.flags += ["--listeners=redis,admin"]
+    cluster.start_all(data_groups=3)
+    jobs = Round(cluster, program, "spread", 0, 1, path="/1")
+    cluster.admin("slots", "spread", "--database=0")
+    # There is only one worker, so it must have survived if the jobs after the spread run.
+    jobs.ended.set()
+    jobs.sender.join()
+    for _ in range(3):
+        jobs.send()
+    print(jobs.finish())
+    assert not jobs.outcomes("failed")
+    assert len(jobs.done()) == jobs.sent
+
+
+def test_celery_in_the_database_stops_a_spread(cluster):
+    cluster.flags += ["--listeners=redis,admin"]
+    cluster.start_all()
+    jobs = Round(cluster, framework_program("celery", "jobs"), "celery", 0, 1)
+    cluster.until("the plan has it", lambda: "brpop" in cluster.admin("slots", "spread", "--database=0", "--dry-run"))
+    spread = [cluster.binary, "slots", "spread", "--database=0", f"--endpoints={cluster.addresses('admin')[0]}"]
+    assert "--force" in subprocess.run(spread, stderr=subprocess.PIPE, text=True).stderr
+    assert [group["group"] for group in cluster.placement()["groups"]] == [0]
+    print(jobs.finish())
+
+
+def test_django_cache_in_the_sharded_database(cluster):
+    cluster.flags += ["--listeners=redis,admin"]
+    cluster.start_all(data_groups=3)
+    cluster.spread_slots()
+    cache = RedisCache(f"redis://{cluster.addresses('redis')[0]}/0", {})
+    pages = {f"page{number}": number for number in range(30)}
+    assert cache.set_many(pages, timeout=600) == []
+    assert cache.get_many([*pages, "missing"]) == pages
+    cache.delete_many(list(pages)[1:])
+    assert cache.get_many(pages) == {"page0": 0}
+    cache.clear()
+    assert cache.get_many(pages) == {}
 
 
 @pytest.mark.case("long", framework="bullmq", data_groups=0)

@@ -25,13 +25,17 @@ def test_replies_match_redis(enter, minutes):
 
 @pytest.mark.case("long", minutes=effort(1, 10))
 def test_replies_match_redis_without_a_replica(new_cluster, minutes):
-    fuzz([start_without_replica(new_cluster)], minutes)
+    fuzz([start_without_replica(new_cluster)], minutes, FUZZ_SHARDED="1")
 
 
-def fuzz(ports, minutes):
+def fuzz(ports, minutes, **settings):
     seed = os.getenv("SEED", f"{time.time():.0f}000")
     print(f"seeds from {seed}")
-    env = os.environ | {"SEED": seed, "FUZZ_SECONDS": str(60 * minutes), "FUZZ_PORTS": ",".join(map(str, ports))}
+    env = (
+        os.environ
+        | settings
+        | {"SEED": seed, "FUZZ_SECONDS": str(60 * minutes), "FUZZ_PORTS": ",".join(map(str, ports))}
+    )
     command = [*shlex.split(os.getenv("FUZZER", CARGO_TEST)), "--ignored", "--nocapture", "sockets::"]
     result = subprocess.run(command, cwd=ROOT, env=env, stdout=PIPE, text=True, errors="replace")
     print(result.stdout)

@@ -1,7 +1,7 @@
 """Measures cross-store transactions on one job queue, before and after a spread: python -m bench orders
 
-32 clients of three members repeat the first MULTI of docs/using/transactions.md, which pushes to one list. They do so in
-database 1, and in database 0, which the spread shards. It prints a Markdown table.
+32 clients of three members repeat the first MULTI of docs/using/transactions.md, which pushes to one list. They do so
+in database 1, and in database 0, which the spread shards. It prints a Markdown table.
 
     SYNC_MS       the time that each sync takes (10)    TRIUNE  the binary (a release build)
     SECONDS_EACH  the length of a run (8)

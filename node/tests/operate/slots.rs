@@ -219,7 +219,7 @@ fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
     until("the new limit applies", || put().ok());
 }
 
-/// Sets a row, and a cache key in each of three groups, if the first of them has the `expected` value.
+/// Sets a row, a cache key in each of three groups, and one in another database, if the first of them has the `expected` value.
 fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, value: u32) -> Option<bool> {
     let keys = ["a", "b", "c"].map(|key| format!(".triune/cache/0/{key}"));
     let put = |key: String| {
@@ -232,7 +232,7 @@ fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, valu
         target_union: Some(TargetUnion::Value(expected.to_owned().into())),
         ..Compare::default()
     });
-    let success = keys.into_iter().chain(["row".to_owned()]).map(put).collect();
+    let success = keys.into_iter().chain(["row", ".triune/cache/1/a"].map(str::to_owned)).map(put).collect();
     let txn = TxnRequest { compare: Vec::from_iter(compare), success, failure: Vec::new() };
     let response = runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[member])).txn(txn).await });
     response.ok().map(|response| response.get_ref().succeeded)
@@ -241,11 +241,11 @@ fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, valu
 /// Returns the row, after it has checked that the cache keys agree with it.
 fn value_everywhere(cluster: &Cluster, member: usize) -> String {
     let cached = until("the keys are free", || {
-        Some(call(cluster, member, "GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
+        Some(call(cluster, member, "SELECT 1;GET a;SELECT 0;GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
     });
     let row = runtime().block_on(async { get(&channel(&cluster.endpoints()[member]), "row", false).await });
     let row = String::from_utf8(row.unwrap().unwrap()).unwrap();
-    assert_eq!(cached, vec![format!("${} {row}", row.len()); 3].join(" "));
+    assert_eq!(cached.replace("+OK ", ""), vec![format!("${} {row}", row.len()); 4].join(" "));
     row
 }
 

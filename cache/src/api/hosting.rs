@@ -45,6 +45,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
         }
         Output::Following { group: FIRST_GROUP, is_following } => (Some(Input::Following(is_following)), Some(output)),
         Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
+        Output::Responsive(ref peers) => (Some(Input::Responsive(peers.clone())), Some(output)),
         _ => (None, Some(output)),
     }
 }

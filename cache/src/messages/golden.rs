@@ -86,7 +86,7 @@ fn to_clients() -> Vec<Vec<u8>> {
     };
     let messages = [
         ToClients::Reply(reply),
-        ToClients::Publication(Publication { sharded: true, channel: "news".into(), payload: "text".into() }),
+        ToClients::Publication(Publication::new(true, "news".into(), "text".into())),
         ToClients::Boundary(Boundary {
             kind: BoundaryKind::End.into(),
             leader_number: 1,

@@ -17,7 +17,7 @@ mod wire;
 use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::forwarding::{ReadyKeys, Request, Response, Usage};
-pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
+pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, describe_topics, matching, publications};
 pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
 #[cfg(feature = "testing")]
 pub use self::settings::Tuning;

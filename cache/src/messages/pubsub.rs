@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::{Enumeration, Message};
 
 use crate::model::keyspace;
-use crate::{EventClasses, Publication, glob_match};
+use crate::{EventClasses, Publication, Writer, glob_match};
 
 /// What a subscription names: a channel, one of Redis' shard channels (`SSUBSCRIBE`), or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
@@ -74,6 +74,36 @@ pub(crate) fn matching<'a, T>(
     exact.into_iter().chain(patterns.filter(|((_, pattern), _)| glob_match(pattern, channel)))
 }
 
+/// Runs the subcommand of `PUBSUB` that has this full `name`. `count` returns the number of a topic's subscribers.
+pub(crate) fn describe_topics<T>(
+    topics: &BTreeMap<Topic, T>,
+    count: impl Fn(&T) -> usize,
+    name: &str,
+    operands: &[&[u8]],
+    out: &mut Writer<'_>,
+) {
+    let kind = if name.starts_with("pubsub|shard") { Kind::Shard } else { Kind::Channel };
+    let names = |kind| topics.keys().filter(move |topic| topic.0 == kind).map(|topic| &topic.1);
+    if name.ends_with("numpat") {
+        out.count(names(Kind::Pattern).count());
+    } else if name.ends_with("numsub") {
+        out.array(2 * operands.len());
+        for channel in operands {
+            out.bulk(channel);
+            out.count(topics.get(&(kind, Bytes::copy_from_slice(channel))).map_or(0, &count));
+        }
+    } else if operands.len() > 1 {
+        let name = name.trim_start_matches("pubsub|");
+        out.error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."));
+    } else {
+        let wanted = |name: &&Bytes| operands.first().is_none_or(|pattern| glob_match(pattern, name));
+        out.array(names(kind).filter(wanted).count());
+        for name in names(kind).filter(wanted) {
+            out.bulk(name);
+        }
+    }
+}
+
 /// Turns key events into messages on Redis' channels. `wanted` has the letters of `notify-keyspace-events`.
 pub(crate) fn publications(
     notifications: Vec<keyspace::Notification>,
@@ -88,7 +118,7 @@ pub(crate) fn publications(
             channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(
                 move |(_, kind, suffix, payload)| {
                     let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();
-                    Publication { sharded: false, channel, payload }
+                    Publication { sharded: false, channel, payload, is_key_event: true }
                 },
             )
         },

@@ -12,4 +12,14 @@ pub struct Publication {
     pub(crate) channel: Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) payload: Bytes,
+    /// Whether it is a keyspace notification. Only some members report one on their cluster port.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_key_event: bool,
+}
+
+impl Publication {
+    /// A message that a client or a script publishes.
+    pub(crate) const fn new(sharded: bool, channel: Bytes, payload: Bytes) -> Self {
+        Self { sharded, channel, payload, is_key_event: false }
+    }
 }

@@ -1,6 +1,9 @@
 //! `FUNCTION`. The catalog is one hidden key in group 0, and changes as if a script had written it.
 //!
 //! The catalog contains all function libraries. The commands run in a round, like scripts.
+//!
+//! A cluster client sends each change to every master, and fails if one of them does. The masters share the catalog, so
+//! on the cluster port a change that has already been made succeeds.
 
 use std::sync::Arc;
 
@@ -12,7 +15,7 @@ use super::runtime::{Running, RunningFunction, header};
 use super::session::Session;
 use super::workspace::INTERRUPTED;
 use super::{Engine, is_flush_mode};
-use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP};
+use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP, Mode};
 use crate::model::databases::{CATALOG_DB, CATALOG_KEY};
 use crate::model::error::{Error, Result};
 use crate::model::families::args::keyword;
@@ -77,14 +80,15 @@ impl Engine {
                     return Err(Error::join(&[b"ERR Unknown option given: ", option]));
                 }
                 let (name, _) = header::of_library(code)?;
-                if catalog.remove(name.as_bytes()) && options.is_empty() {
+                let is_repeated = session.mode == Mode::Cluster && catalog.has_code(code);
+                if catalog.remove(name.as_bytes()) && options.is_empty() && !is_repeated {
                     return Err(format!("ERR Library '{name}' already exists").into());
                 }
                 self.save(session, catalog, vec![Bytes::copy_from_slice(code)])?;
                 out.bulk(name.as_bytes());
             }
             _ => {
-                let added = remove_libraries(&mut catalog, subcommand, operands)?;
+                let added = remove_libraries(&mut catalog, session.mode, subcommand, operands)?;
                 self.save(session, catalog, added)?;
                 out.ok();
             }
@@ -135,17 +139,17 @@ impl Engine {
 }
 
 /// The first half of `DELETE`, `FLUSH` and `RESTORE`. Returns the code of the libraries to add.
-fn remove_libraries(catalog: &mut Catalog, subcommand: &str, operands: &[&[u8]]) -> Result<Vec<Bytes>> {
+fn remove_libraries(catalog: &mut Catalog, mode: Mode, subcommand: &str, operands: &[&[u8]]) -> Result<Vec<Bytes>> {
     let mut added = Vec::new();
     match (subcommand, operands) {
-        ("delete", [name]) if catalog.remove(name) => {}
+        ("delete", [name]) if catalog.remove(name) || mode == Mode::Cluster => {}
         ("delete", _) => return Err(Error::new("ERR Library not found")),
         ("flush", _) if is_flush_mode(operands) => catalog.libraries.clear(),
         ("flush", [_]) => return Err(Error::new("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
         ("restore", [payload] | [payload, _]) => {
             added = read_dump(payload)?;
             match &*keyword(operands.get(1).copied().unwrap_or(b"append")) {
-                b"append" => {}
+                b"append" => added.retain(|code| mode == Mode::Standalone || !catalog.has_code(code)),
                 b"flush" => catalog.libraries.clear(),
                 b"replace" => {
                     for code in &added {

@@ -31,7 +31,7 @@ pub(super) struct Session<'a> {
     pub(super) db: u8,
     /// False if there is no space for the job's receipt.
     pub(super) may_write: bool,
-    mode: Mode,
+    pub(super) mode: Mode,
     rules: Option<Rules>,
     /// No key expires during a job.
     now_ms: u64,
@@ -156,7 +156,7 @@ impl<'a> Session<'a> {
                 }
                 self.call_server(&[word, channel, b""], out);
                 let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
-                self.publications.push(Publication { sharded: name == "spublish", channel, payload });
+                self.publications.push(Publication::new(name == "spublish", channel, payload));
             }
             _ => self.call_server(args, out),
         }

@@ -87,6 +87,7 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
+        server.step(&clock, Input::Responsive((0..3).filter(|other| *other != index).map(id).collect()));
         let ownership = Ownership { leader_number: 1, ..Ownership::default() };
         server.step(&clock, Input::Ownership(FIRST_GROUP, Box::new(ownership)));
         Self {

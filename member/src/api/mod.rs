@@ -312,6 +312,8 @@ pub enum Output {
     Stuck(Vec<NodeId>),
     /// The members that are [`Condition::Slow`] or worse, possibly this one. Clients should prefer other members.
     Slow(Vec<NodeId>),
+    /// The peers that are connected, and have reported in the last few seconds. At first there are none.
+    Responsive(Vec<NodeId>),
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     OutOfService(Vec<NodeId>),
     /// The peers that have [diverged](Self::Diverged) in any group, and have not begun their repair.

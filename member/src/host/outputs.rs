@@ -53,7 +53,11 @@ impl OutputSink<Output> for Outputs {
         let Some(output) = self.member_client.deliver(output) else { return };
         match output {
             // These concern only observers, and there may be none.
-            Output::Store { .. } | Output::Lease { .. } | Output::Replicas { .. } | Output::Disconnected(_) => {}
+            Output::Store { .. }
+            | Output::Lease { .. }
+            | Output::Replicas { .. }
+            | Output::Responsive(_)
+            | Output::Disconnected(_) => {}
             // No hosted service has consumed this, so the transfer need not wait.
             Output::HandOver { group, epoch, candidates } => {
                 let member_client = Arc::clone(&self.member_client);

@@ -546,6 +546,7 @@ impl Cluster {
             | Output::Slow(_)
             | Output::OutOfService(_)
             | Output::LowerPriority(_)
+            | Output::Responsive(_)
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }

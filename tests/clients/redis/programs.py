@@ -19,6 +19,10 @@ def framework_program(framework, role):
         case "bullmq":
             modules = install.once("redis-clients/bullmq-6.7.6", lambda it: install.npm(it, "bullmq@6.7.6", IOREDIS))
             return install.node_program(modules, source)
+        case "socketio":
+            packages = "socket.io@4.8.4", "socket.io-client@4.8.4", "@socket.io/redis-adapter@8.3.0", IOREDIS
+            modules = install.once("redis-clients/socket.io-4.8.4", lambda it: install.npm(it, *packages))
+            return install.node_program(modules, source)
         case "sidekiq":
             install.programs("sidekiq")
             install.run("ruby", "-e", "gem 'sidekiq', '6.4.1'")

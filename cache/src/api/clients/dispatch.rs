@@ -20,7 +20,7 @@ use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, SentPipeline, Stage, Stop};
 use super::reordering::is_reorderable;
-use super::route::{Route, has_effect, locate, slot_of};
+use super::route::{Route, has_effect, is_redirected, locate, slot_of};
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES};
 use crate::model::partition::SlotMap;
@@ -284,7 +284,7 @@ impl Clients {
 
         // A command that withholds its output has run, and only waits for the leaders. It must not be redirected now.
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
-            let slot = slot_of(command, args)?;
+            let slot = slot_of(command, args)?.filter(|_| is_redirected(command));
             self.redirect(conn, slot, command.is_write())?;
         }
         Ok(command)

@@ -260,7 +260,7 @@ impl Clients {
                 }
             }),
             ToClients::Scripts(notification) => self.on_script_notification(group, notification),
-            ToClients::Publication(publication) => self.deliver(&publication),
+            ToClients::Publication(publication) => self.deliver(group, &publication),
             ToClients::Boundary(boundary) => self.on_boundary(group, boundary),
             ToClients::ConfigUpdate(config_update) => self.on_config_update(config_update),
             ToClients::Changes(changes) => self.tracking.on_changes(changes),

@@ -21,8 +21,8 @@ use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
 use crate::leader::local::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
-    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Publication, ToLeader, Topic,
-    matching, publications,
+    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Mode, Publication, ToLeader,
+    Topic, matching, publications,
 };
 use crate::model::keyspace;
 use crate::{EventClasses, Writer};
@@ -96,16 +96,25 @@ impl Clients {
         }
     }
 
-    /// Writes a message to all its subscribers on this member.
-    pub(crate) fn deliver(&mut self, publication: &Publication) {
+    /// Writes a message of `group` to its subscribers on this member.
+    pub(crate) fn deliver(&mut self, group: GroupId, publication: &Publication) {
         let topics = matching(&self.subscribers, publication);
         let audience: Vec<_> =
             topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();
+        // A cluster client subscribes to the events at every master, and must get each from only one.
+        let skips_cluster_port =
+            publication.is_key_event && !audience.is_empty() && !self.router.reports_events_of(group);
         for (topic, ids) in audience {
             for id in ids {
-                self.push_to(id, |conn| write_message(conn, &topic, publication));
+                if !(skips_cluster_port && self.is_on_cluster_port(id)) {
+                    self.push_to(id, |conn| write_message(conn, &topic, publication));
+                }
             }
         }
+    }
+
+    fn is_on_cluster_port(&self, id: ConnectionId) -> bool {
+        self.connections.get(&id).and_then(Option::as_deref).is_some_and(|conn| conn.client.mode == Mode::Cluster)
     }
 
     /// Writes a push message. One message can go to all connections, so each copy is checked against the memory limit.
@@ -133,7 +142,7 @@ impl Clients {
             return;
         }
         for publication in publications(notifications, self.router.settings.keyspace_events) {
-            self.deliver(&publication);
+            self.deliver(FIRST_GROUP, &publication);
         }
     }
 
@@ -150,7 +159,7 @@ impl Clients {
             && old != new
         {
             let payload = format!("{SENTINEL_SERVICE} {old} {new}").into();
-            self.deliver(&Publication { sharded: false, channel: "+switch-master".into(), payload });
+            self.deliver(FIRST_GROUP, &Publication::new(false, "+switch-master".into(), payload));
         }
     }
 

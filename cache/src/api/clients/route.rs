@@ -27,7 +27,8 @@ impl Route {
                 Self::Log
             }
             "publish" | "spublish" => Self::PubSub,
-            name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::PubSub,
+            // A cluster client adds up the replies of all nodes, so there each member counts only its own subscribers.
+            name if name.starts_with("pubsub|") && name != "pubsub|help" && mode == Mode::Standalone => Self::PubSub,
             _ => Self::Here,
         }
     }
@@ -36,6 +37,13 @@ impl Route {
 /// Whether running the command twice differs from running it once.
 pub(super) fn has_effect(command: &Command) -> bool {
     command.is_write() || matches!(command.name, "publish" | "spublish" | "eval" | "evalsha" | "fcall")
+}
+
+/// Whether the cluster port answers the command with `MOVED` if another member serves its slot.
+///
+/// Every member delivers the messages of every shard channel, and clients follow no redirect when they resubscribe.
+pub(super) fn is_redirected(command: &Command) -> bool {
+    !matches!(command.name, "ssubscribe" | "sunsubscribe")
 }
 
 /// The group in which a command runs while `db` is selected. Fails if it needs several.

@@ -82,7 +82,7 @@ impl Server {
     pub(super) fn on_published(&mut self, group: GroupId, publications: Vec<Publication>) {
         if group == FIRST_GROUP {
             for publication in &publications {
-                self.clients.deliver(publication);
+                self.clients.deliver(group, publication);
             }
         } else {
             self.clients.router.with_leader(group, |leader, _| leader.on_published(publications));

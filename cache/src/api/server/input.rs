@@ -39,6 +39,8 @@ pub enum Input {
     Stopping,
     /// The complete member list has changed.
     Members(Vec<Member>),
+    /// The other members that respond have changed. Cluster clients see all the rest as failed.
+    Responsive(Vec<NodeId>),
     /// Another member's [`Effect::Send`](crate::api::server::Effect::Send) has arrived.
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.

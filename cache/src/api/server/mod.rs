@@ -149,6 +149,7 @@ impl Server {
             }
             Input::Stopping => self.transfers.begin_stop(),
             Input::Members(members) => router.members = members,
+            Input::Responsive(peers) => router.responsive = peers,
             Input::Frame(from, frame) => self.on_frame(from, frame),
             Input::PeerDown(node) => {
                 for group in router.groups() {

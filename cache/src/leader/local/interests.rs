@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_transport::NodeId;
 
-use crate::messages::{Interest, Kind, Publication, Topic, matching};
-use crate::{Writer, glob_match};
+use crate::Writer;
+use crate::messages::{Interest, Publication, Topic, describe_topics, matching};
 
 /// For each channel and pattern, the number of subscribers at each member.
 #[derive(Debug, Default)]
@@ -51,26 +51,6 @@ impl Interests {
 
     /// Runs a subcommand of `PUBSUB`.
     pub(super) fn describe(&self, name: &str, operands: &[&[u8]], out: &mut Writer<'_>) {
-        let kind = if name.starts_with("pubsub|shard") { Kind::Shard } else { Kind::Channel };
-        let names = |kind| self.0.keys().filter(move |topic| topic.0 == kind).map(|topic| &topic.1);
-        if name.ends_with("numpat") {
-            out.count(names(Kind::Pattern).count());
-        } else if name.ends_with("numsub") {
-            out.array(2 * operands.len());
-            for channel in operands {
-                let counts = self.0.get(&(kind, Bytes::copy_from_slice(channel)));
-                out.bulk(channel);
-                out.count(counts.into_iter().flatten().map(|(_, count)| *count as usize).sum());
-            }
-        } else if operands.len() > 1 {
-            let name = name.trim_start_matches("pubsub|");
-            out.error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."));
-        } else {
-            let wanted = |name: &&Bytes| operands.first().is_none_or(|pattern| glob_match(pattern, name));
-            out.array(names(kind).filter(wanted).count());
-            for name in names(kind).filter(wanted) {
-                out.bulk(name);
-            }
-        }
+        describe_topics(&self.0, |counts| counts.values().map(|count| *count as usize).sum(), name, operands, out);
     }
 }

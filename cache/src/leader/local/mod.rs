@@ -426,7 +426,7 @@ impl Leader {
             (name @ ("publish" | "spublish"), [_, channel, payload]) => {
                 let channel = Bytes::copy_from_slice(channel);
                 let payload = Bytes::copy_from_slice(payload);
-                let count = self.publish(Publication { sharded: name == "spublish", channel, payload });
+                let count = self.publish(Publication::new(name == "spublish", channel, payload));
                 out.count(count);
             }
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {

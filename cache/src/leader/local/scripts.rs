@@ -347,7 +347,7 @@ impl Leader {
             (name @ ("publish" | "spublish"), [_, channel, _]) => {
                 let sharded = name == "spublish";
                 let channel = Bytes::copy_from_slice(channel);
-                out.count(self.interests.audience(&Publication { sharded, channel, payload: Bytes::new() }).1);
+                out.count(self.interests.audience(&Publication::new(sharded, channel, Bytes::new())).1);
             }
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
                 self.interests.describe(name, operands, out)

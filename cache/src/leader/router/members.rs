@@ -65,6 +65,24 @@ impl Router {
         groups
     }
 
+    /// Whether this member's cluster port reports the keyspace events of `group`. As in Redis, a master reports those of
+    /// its own keys, and a replica those of its master.
+    pub(crate) fn reports_events_of(&self, group: GroupId) -> bool {
+        // The events of a data group come from its leader, and the last ones arrive while it is handing the group over.
+        // `master_of` would name this member then, and so would every other member.
+        let source = match &self.by_group[group].uplink {
+            Some(uplink) if group != FIRST_GROUP => uplink.node,
+            _ => self.master_of(group),
+        };
+        let has_port = self.nodes(Mode::Cluster).any(|node| node.id == source);
+        source == self.settings.node || !has_port || self.remote_master().is_some_and(|master| master.id == source)
+    }
+
+    /// Whether the member is this one, or responds to it.
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+        node == self.settings.node || self.responsive.contains(&node)
+    }
+
     /// The group's leader, if it is another member that is reachable and has a cluster port.
     pub(crate) fn remote_leader(&self, group: GroupId) -> Option<Node<'_>> {
         let leader = self.reachable_leader(group).filter(|leader| *leader != self.settings.node)?;

@@ -47,6 +47,8 @@ pub(crate) struct Router {
     pub(crate) sequence: u64,
 
     pub(crate) members: Vec<Member>,
+    /// The other members that respond.
+    pub(crate) responsive: Vec<NodeId>,
     /// Whether the user table may be stale. No leader counts as reachable then, so commands wait instead of being
     /// rejected.
     pub(crate) awaits_users: bool,
@@ -139,6 +141,7 @@ impl Router {
             effects: Vec::new(),
             needs_flush: false,
             members: Vec::new(),
+            responsive: Vec::new(),
             awaits_users: false,
             active: GroupList::default(),
             led: GroupList::default(),

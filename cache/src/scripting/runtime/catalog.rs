@@ -53,6 +53,11 @@ impl Catalog {
         self.functions().find(|(_, function)| function.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
+    /// Whether a library has exactly this code, which includes its name.
+    pub(crate) fn has_code(&self, code: &[u8]) -> bool {
+        self.libraries.iter().any(|library| library.code == code)
+    }
+
     /// Removes a library, and returns whether it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let before = self.libraries.len();

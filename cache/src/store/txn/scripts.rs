@@ -206,7 +206,7 @@ impl Step {
 
     fn publication(&self) -> Option<Publication> {
         let [_, channel, payload] = &self.args[..] else { return None };
-        self.is_publish().then(|| Publication { sharded: false, channel: channel.clone(), payload: payload.clone() })
+        self.is_publish().then(|| Publication::new(false, channel.clone(), payload.clone()))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Slots in several groups. At the start, the keys `b`, `c` and `a` are in the groups 0, 1 and 2.
 
+mod cluster_port;
 mod databases;
 mod forwarding;
 mod pipelines;

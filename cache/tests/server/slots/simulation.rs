@@ -344,6 +344,7 @@ impl Simulation {
             standalone_addr: None,
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
+        server.step(&clock, Input::Responsive((0..3).filter(|other| *other != index).map(id).collect()));
         for (group, replica) in (0..).zip(&replicas) {
             server.step(&clock, Input::Ownership(GroupId(group), Box::new(replica.durable.ownership().clone())));
         }
@@ -436,7 +437,7 @@ impl Simulation {
         let ready = Some(durable.take_ready())
             .filter(|keys| *keys != Some(Vec::new()))
             .map(|keys| Input::DurableReady(id, keys));
-        let changes = durable.take_changes(None).filter(|_| group > 0).map(|keys| Input::DurableChanges(id, keys));
+        let changes = durable.take_changes(None).map(|keys| Input::DurableChanges(id, keys));
         let count = (group > 0).then(|| Input::ChangeCount(id, durable.change_count()));
         [ownership, changes, count, ready, result].into_iter().flatten().collect()
     }

@@ -472,7 +472,7 @@ impl Replicator {
         }
         self.review_following(turn);
         self.review_suspicion(now, &voters);
-        self.expire_statuses(now);
+        self.expire_statuses(turn);
         self.review_digests(turn);
         self.broadcast_status(turn);
         self.publish_stuck(turn);

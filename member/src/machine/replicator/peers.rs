@@ -145,6 +145,9 @@ impl Replicator {
         }
         let received = Received { availability, spare_bytes, stand_in_disks, blocked_groups, at: turn.now };
         let previous = self.peers.received.insert(from, received);
+        if previous.is_none() {
+            self.publish_responsive(turn);
+        }
         if let Some(bytes) = status.spare_memory_bytes {
             turn.queues.frontend.push_back(ToFrontend::SpareMemory(from, bytes));
         }
@@ -186,7 +189,9 @@ impl Replicator {
     }
 
     pub(super) fn on_peer_down(&mut self, turn: &mut Turn<'_>, peer: NodeId) {
-        self.peers.received.remove(&peer);
+        if self.peers.received.remove(&peer).is_some() {
+            self.publish_responsive(turn);
+        }
         self.space.review_at = Some(turn.now);
         self.clocks.on_link_down(peer);
         self.health.on_link_down(turn.now, peer);
@@ -194,12 +199,17 @@ impl Replicator {
     }
 
     /// Forgets the peers that are connected but silent (rule 3).
-    pub(super) fn expire_statuses(&mut self, now: Nanos) {
+    pub(super) fn expire_statuses(&mut self, turn: &mut Turn<'_>) {
         let count = self.peers.received.len();
-        self.peers.received.retain(|_, received| now.since(received.at) < STATUS_TIMEOUT);
+        self.peers.received.retain(|_, received| turn.now.since(received.at) < STATUS_TIMEOUT);
         if self.peers.received.len() < count {
-            self.space.review_at = Some(now);
+            self.space.review_at = Some(turn.now);
+            self.publish_responsive(turn);
         }
+    }
+
+    fn publish_responsive(&self, turn: &mut Turn<'_>) {
+        turn.output(Output::Responsive(self.peers.received.keys().copied().collect()));
     }
 
     pub(super) fn broadcast_status_if_changed(&mut self, turn: &mut Turn<'_>) {

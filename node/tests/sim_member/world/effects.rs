@@ -269,6 +269,7 @@ impl Simulation {
             | Output::Slow(_)
             | Output::OutOfService(_)
             | Output::DivergedPeers(_)
+            | Output::Responsive(_)
             | Output::LowerPriority(_) => {}
             Output::Following { group, is_following } => {
                 self.trace.event(self.now, self.nodes[n].id, "following", &(group, is_following));

@@ -2,7 +2,7 @@
 //! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their leader at the same
 //! moment.
 //!
-//! A member owns the slots of the groups that it leads.
+//! A member owns the slots of the groups that it leads. One that does not respond appears as a failed replica.
 
 use triune_transport::NodeId;
 
@@ -20,6 +20,13 @@ struct Master<'a> {
     id: NodeId,
     nodes: Vec<Node<'a>>,
     spans: Vec<Span>,
+}
+
+impl Master<'_> {
+    /// Whether the node is a replica that does not respond. A master that fails loses its slots instead.
+    fn has_failed(&self, router: &Router, node: NodeId) -> bool {
+        node != self.id && !router.is_responsive(node)
+    }
 }
 
 pub(super) fn run(router: &Router, conn: &mut Connection, subcommand: &str, operands: &[&[u8]]) -> Result<(), Stop> {
@@ -47,13 +54,13 @@ pub(super) fn run(router: &Router, conn: &mut Connection, subcommand: &str, oper
         ("nodes", _) => {
             out.verbatim(masters(router).iter().map(|master| node_lines(router, master)).collect::<String>().as_bytes())
         }
-        ("slots", _) => write_slots(&masters(router), out),
+        ("slots", _) => write_slots(router, out),
         // `CLUSTER SHARDS`.
         _ => {
             let masters = masters(router);
             out.array(masters.len());
             for master in &masters {
-                write_shard(master, out);
+                write_shard(router, master, out);
             }
         }
     }
@@ -100,22 +107,26 @@ fn node_lines(router: &Router, master: &Master<'_>) -> String {
     };
     let line = |Node { id, host, port }: &Node<'_>| {
         let myself = if *id == router.settings.node { "myself," } else { "" };
+        let (fail, link) = if master.has_failed(router, *id) { (",fail", "disconnected") } else { ("", "connected") };
         let (role, slots) = if *id == master.id {
             ("master -".to_owned(), master.spans.iter().map(range).collect())
         } else {
-            (format!("slave {}", name(master.id)), String::new())
+            (format!("slave{fail} {}", name(master.id)), String::new())
         };
-        format!("{} {host}:{port}@0 {myself}{role} 0 0 {} connected{slots}\n", name(*id), cluster_epoch(router))
+        format!("{} {host}:{port}@0 {myself}{role} 0 0 {} {link}{slots}\n", name(*id), cluster_epoch(router))
     };
     master.nodes.iter().map(line).collect()
 }
 
-fn write_slots(masters: &[Master<'_>], out: &mut Writer<'_>) {
+/// `CLUSTER SLOTS`. It cannot mark a node as failed, so it leaves those out.
+fn write_slots(router: &Router, out: &mut Writer<'_>) {
+    let masters = masters(router);
     let mut spans: Vec<_> =
-        masters.iter().flat_map(|master| master.spans.iter().map(|span| (span, &master.nodes))).collect();
+        masters.iter().flat_map(|master| master.spans.iter().map(move |span| (span, master))).collect();
     spans.sort_by_key(|(span, _)| *span.slots().start());
     out.array(spans.len());
-    for (span, nodes) in spans {
+    for (span, master) in spans {
+        let nodes = Vec::from_iter(master.nodes.iter().filter(|node| !master.has_failed(router, node.id)));
         out.array(2 + nodes.len());
         write_bounds(span, out);
         for node in nodes {
@@ -133,7 +144,8 @@ fn write_bounds(span: &Span, out: &mut Writer<'_>) {
     out.int((*span.slots().end()).into());
 }
 
-fn write_shard(Master { nodes, spans, .. }: &Master<'_>, out: &mut Writer<'_>) {
+fn write_shard(router: &Router, master: &Master<'_>, out: &mut Writer<'_>) {
+    let Master { nodes, spans, .. } = master;
     out.map(2);
     out.bulk(b"slots");
     out.array(2 * spans.len());
@@ -150,7 +162,7 @@ fn write_shard(Master { nodes, spans, .. }: &Master<'_>, out: &mut Writer<'_>) {
         text_field(out, "endpoint", node.host);
         text_field(out, "role", if index == 0 { "master" } else { "replica" });
         integer_field(out, "replication-offset", 0);
-        text_field(out, "health", "online");
+        text_field(out, "health", if master.has_failed(router, node.id) { "fail" } else { "online" });
     }
 }
 

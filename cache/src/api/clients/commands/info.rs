@@ -4,6 +4,7 @@
 
 use std::cell::LazyCell;
 use std::fmt::Display;
+use std::ops::Range;
 
 use triune_transport::Nanos;
 
@@ -65,7 +66,7 @@ impl Clients {
     pub(super) fn describe_memory(&mut self, conn: &mut Connection, subcommand: &str) -> Result<(), Stop> {
         self.refresh_usage(conn)?;
         let dataset = self.stats.usage.used_bytes;
-        let keys: u64 = self.stats.usage.keys.iter().sum();
+        let keys: u64 = databases_of(conn).filter_map(|db| self.stats.usage.keys.get(db)).sum();
         let total = self.used_memory();
         let out = &mut conn.reply();
         match subcommand {
@@ -237,14 +238,23 @@ impl Clients {
                 ("triune_term", &self.router.by_group[FIRST_GROUP].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
-            _ => (0..DATABASES.into()).filter_map(|db| self.database_line(db)).collect(),
+            _ => databases_of(conn).enumerate().filter_map(|(number, db)| self.database_line(number, db)).collect(),
         }
     }
 
-    fn database_line(&self, db: usize) -> Option<String> {
+    /// The line of the database `db`, which the client knows by this `number`.
+    fn database_line(&self, number: usize, db: usize) -> Option<String> {
         let keys = self.stats.usage.keys.get(db).copied().unwrap_or(0);
         let expires = self.stats.usage.expires.get(db).copied().unwrap_or(0);
-        (keys > 0).then(|| format!("db{db}:keys={keys},expires={expires},avg_ttl=0\r\n"))
+        (keys > 0).then(|| format!("db{number}:keys={keys},expires={expires},avg_ttl=0\r\n"))
+    }
+}
+
+/// The databases that the connection's port serves.
+fn databases_of(conn: &Connection) -> Range<usize> {
+    match conn.client.mode {
+        Mode::Standalone => 0..DATABASES.into(),
+        Mode::Cluster => conn.db.into()..usize::from(conn.db) + 1,
     }
 }
 

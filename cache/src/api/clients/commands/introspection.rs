@@ -1,25 +1,27 @@
 //! `COMMAND` and the `HELP` subcommands, answered from the command table.
 
 use super::docs::document;
+use super::tips::tips;
 use super::{SYNTAX, integer_field, keyword, text_field};
 use crate::api::clients::progress::Stop;
+use crate::messages::Mode;
 use crate::model::command::{Extent, KeySpec};
 use crate::{Command, Flags, Writer, glob_match};
 
-pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
+pub(super) fn command(mode: Mode, subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
     match (subcommand, operands) {
         ("count", _) => out.count(Command::all().count()),
         ("" | "info", []) => {
             out.array(Command::all().count());
             for command in Command::all() {
-                describe(command, out);
+                describe(command, mode, out);
             }
         }
         ("info", names) => {
             out.array(names.len());
             for name in names {
                 match Command::find_row(name) {
-                    Some(command) => describe(command, out),
+                    Some(command) => describe(command, mode, out),
                     None => out.null(),
                 }
             }
@@ -86,7 +88,7 @@ fn list(out: &mut Writer<'_>, wanted: impl Fn(&&Command) -> bool) {
 }
 
 /// Writes a command's entry in `COMMAND INFO`.
-fn describe(command: &Command, out: &mut Writer<'_>) {
+fn describe(command: &Command, mode: Mode, out: &mut Writer<'_>) {
     out.array(10);
     out.bulk(command.name.as_bytes());
     out.int(command.arity.into());
@@ -106,8 +108,11 @@ fn describe(command: &Command, out: &mut Writer<'_>) {
     for category in categories {
         out.simple(category);
     }
-    // No tips.
-    out.set(0);
+    let tips = if mode == Mode::Cluster { tips(command.name) } else { &[] };
+    out.set(tips.len());
+    for tip in tips {
+        out.bulk(tip.as_bytes());
+    }
     out.set(command.key_specs().len());
     for (spec, flags) in command.key_specs() {
         write_key_spec(spec, &flags, out);
@@ -115,7 +120,7 @@ fn describe(command: &Command, out: &mut Writer<'_>) {
 
     out.array(command.subcommands.len());
     for subcommand in command.subcommands {
-        describe(subcommand, out);
+        describe(subcommand, mode, out);
     }
 }
 

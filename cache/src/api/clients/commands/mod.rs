@@ -18,6 +18,9 @@ mod multi;
 mod sentinel;
 mod session;
 mod spanning;
+mod tips;
+
+use std::collections::BTreeSet;
 
 pub(crate) use self::acl_log::{AclLog, Violation};
 pub(crate) use self::config::ConfigOverrides;
@@ -26,7 +29,7 @@ pub(crate) use self::info::ServerStats;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;
-use crate::messages::{Kind, Mode};
+use crate::messages::{Kind, Mode, describe_topics};
 use crate::model::error::printable;
 use crate::{Command, Writer, parse_int};
 
@@ -45,11 +48,15 @@ impl Clients {
             "acl" => self.acl_command(conn, subcommand, operands),
             "client" => self.client_command(conn, subcommand, operands),
             "cluster" => cluster::run(&self.router, conn, subcommand, operands),
-            "command" => introspection::command(subcommand, operands, &mut conn.reply()),
+            "command" => introspection::command(conn.client.mode, subcommand, operands, &mut conn.reply()),
             "config" => self.config_command(conn, subcommand, operands),
             "latency" => self.activity.latency(&self.router, subcommand, operands, &mut conn.reply()),
             "memory" => self.describe_memory(conn, subcommand),
             "monitor" => self.monitor(conn),
+            "pubsub" => {
+                describe_topics(&self.subscribers, BTreeSet::len, command.name, operands, &mut conn.reply());
+                Ok(())
+            }
             "slowlog" => self.activity.slowlog(&self.router, subcommand, operands, &mut conn.reply()),
             "info" => self.info(conn, operands),
             "role" => sentinel::role(&self.router, conn.client.mode, &mut conn.reply()),

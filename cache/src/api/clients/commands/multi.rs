@@ -22,7 +22,9 @@ use crate::api::clients::activity::{CompletedCommand, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
-use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
+use crate::api::clients::route::{
+    CROSS_SLOT, Route, common, group_of_keys, has_effect, is_redirected, require_one_database,
+};
 use crate::messages::{DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
@@ -409,7 +411,7 @@ impl Plan {
             }
             let args = slices(args);
             db = selected(conn, command, &args).unwrap_or(db);
-            if mode == Mode::Cluster {
+            if mode == Mode::Cluster && is_redirected(command) {
                 for key in command.keys(&args) {
                     plan.slots.push(slot(key));
                 }

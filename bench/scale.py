@@ -82,10 +82,11 @@ def await_balance(cluster):
 
 
 def ranges_of(cluster):
+    leaders = {it["group"]: it["leader"] for it in cluster.placement()["groups"]}
     ranges = []
     for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]:
         first, last = map(int, it["slots"].split("-"))
-        ranges.append(Range(range(first, last + 1), int(it["leader"].removeprefix("m"))))
+        ranges.append(Range(range(first, last + 1), int(leaders[it["group"]].removeprefix("m"))))
     return ranges
 
 

@@ -76,7 +76,7 @@ fn fill(c: &mut Cluster, group: GroupId) {
     // The last phase of a move, in which its target serves the slots.
     layout.version = 4;
     layout.moving = Some(Span::new(0..=SLOTS - 1, group));
-    layout.map = layout.map.spread(&[group]);
+    layout.map = layout.map.with_database(8).spread(&[group]);
     let step = Op::Step(Step::Advance(layout));
     call_leader(c, group, Call::write(step)).unwrap();
     write(c, group, "SETRANGE k 3000000 x").unwrap();

@@ -10,7 +10,7 @@ pub use crate::model::error::Error as CommandError;
 pub use crate::model::keyspace::{ChangedKeys, DatabaseStats, KeyUses, MarkLimits, Stats, Watch};
 pub use crate::model::publication::Publication;
 pub use crate::model::resp::{Protocol, Splices, Writer, encode_request};
-pub use crate::store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
+pub use crate::store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Receipt, Replies, Section};
 use crate::{Cache, Client, Error};
 
 /// Redis' access control lists: which commands a user may run, on which keys and channels.

@@ -163,6 +163,18 @@ fn placed_slots_keep_every_invariant() {
     }
 }
 
+/// Proves that the simulation reaches the receipts, and that the checker notices a write that has run twice.
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_a_forwarded_write_is_repeated() {
+    let fails = |seed| Some((seed, world::run(seed, SLOT_STEPS, Workload::SlotsWithoutReceipts).err()?));
+    let (seed, failure) = (1..40).find_map(fails).expect("a failure");
+    let reason = failure.lines().next().unwrap();
+    println!("seed {seed}: {reason}");
+    assert!(reason.starts_with("Redis: ") && reason.contains("twice"), "{failure}");
+    world::run(seed, SLOT_STEPS, Workload::Slots).unwrap();
+}
+
 #[test]
 fn a_restored_cut_has_whole_transactions() {
     let events = ["cut after an aborted switchover", "leader without the bucket replaced", "drill beside production"];

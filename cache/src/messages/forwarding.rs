@@ -1,12 +1,13 @@
 //! The wire forms of the durable requests that a member forwards to a data group's leader, and of their results.
 
 use bytes::Bytes;
-use prost::{Enumeration, Message, Oneof};
+use prost::{Message, Oneof};
 
 use super::shell::{DurableRequest, DurableResult};
 use super::txn_calls::{TxnCall, TxnResult};
 use crate::model::partition::{Step, StepResult};
-use crate::{Batch, DatabaseStats, End, ReadyKey, Replies, Stats};
+use crate::store::durable::WireReplies;
+use crate::{Batch, DatabaseStats, ReadyKey, Stats};
 
 /// A [`DurableRequest`].
 #[derive(Clone, PartialEq, Message)]
@@ -139,72 +140,6 @@ impl Response {
             Some(ResponseBody::Rejected(error)) => DurableResult::Rejected(error),
             Some(ResponseBody::Replies(_)) | None => DurableResult::Unknown,
         }
-    }
-}
-
-/// [`Replies`] without splices.
-#[derive(Clone, PartialEq, Message)]
-struct WireReplies {
-    #[prost(bytes = "vec", tag = "1")]
-    bytes: Vec<u8>,
-    #[prost(uint64, repeated, tag = "2")]
-    ends: Vec<u64>,
-    #[prost(enumeration = "WireEnd", tag = "3")]
-    end: i32,
-    /// The timeout of [`End::Blocked`].
-    #[prost(uint64, tag = "4")]
-    timeout_ms: u64,
-    #[prost(message, repeated, tag = "5")]
-    sections: Vec<Self>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
-enum WireEnd {
-    Complete = 0,
-    Blocked = 1,
-    WatchFailed = 2,
-    OutOfMemory = 3,
-    TooMuchWork = 4,
-    TryAgain = 5,
-}
-
-impl WireReplies {
-    fn is_valid(&self) -> bool {
-        self.ends.is_sorted()
-            && self.ends.last().is_none_or(|end| *end <= self.bytes.len() as u64)
-            && self.sections.iter().all(Self::is_valid)
-    }
-}
-
-impl From<Replies> for WireReplies {
-    fn from(Replies { bytes, ends, splices, end, sections }: Replies) -> Self {
-        assert_eq!(splices.bytes(), 0, "a forwarded batch accepts no splices");
-        let (end, timeout_ms) = match end {
-            End::Complete => (WireEnd::Complete, 0),
-            End::Blocked { timeout_ms } => (WireEnd::Blocked, timeout_ms),
-            End::WatchFailed => (WireEnd::WatchFailed, 0),
-            End::OutOfMemory => (WireEnd::OutOfMemory, 0),
-            End::TooMuchWork => (WireEnd::TooMuchWork, 0),
-            End::TryAgain => (WireEnd::TryAgain, 0),
-        };
-        let ends = ends.into_iter().map(|end| end as u64).collect();
-        Self { bytes, ends, end: end.into(), timeout_ms, sections: sections.into_iter().map(Self::from).collect() }
-    }
-}
-
-impl From<WireReplies> for Replies {
-    fn from(wire: WireReplies) -> Self {
-        let end = match wire.end() {
-            WireEnd::Complete => End::Complete,
-            WireEnd::Blocked => End::Blocked { timeout_ms: wire.timeout_ms },
-            WireEnd::WatchFailed => End::WatchFailed,
-            WireEnd::OutOfMemory => End::OutOfMemory,
-            WireEnd::TooMuchWork => End::TooMuchWork,
-            WireEnd::TryAgain => End::TryAgain,
-        };
-        let ends = wire.ends.into_iter().map(|end| end as usize).collect();
-        let sections = wire.sections.into_iter().map(Self::from).collect();
-        Self { bytes: wire.bytes, ends, end, sections, ..Self::default() }
     }
 }
 

@@ -49,5 +49,7 @@ pub(crate) const OUTPUT_PAUSE_BYTES: usize = 64 << 10;
 pub(crate) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
 /// The silence after which a link times out, and the leader frees what it keeps for the member.
 pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
+/// How long a write that may have run waits for a silent leader, or for a new one, before its connection is closed.
+pub(crate) const DOUBT_WAIT: Nanos = Nanos::from_secs(10);
 /// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the leader.
 pub(crate) const LINK_BYTES_MAX: usize = 4 << 20;

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::draft::{Draft, Interruption};
-use crate::ReadSet;
 use crate::messages::{Context, Reply, Status};
 use crate::model::databases::RECEIPTS_DB;
+use crate::store::durable::RECEIPT_LIFETIME_MS;
 
 /// The receipts of a round, by key. No script can read them, so they skip the speculation and are appended to the
 /// commit.
@@ -45,7 +45,7 @@ impl Receipts {
             return;
         }
         let count = receipts.len().to_string();
-        let lifetime = LIFETIME_MS.to_string();
+        let lifetime = RECEIPT_LIFETIME_MS.to_string();
         let mut args: Vec<&[u8]> = vec![b"msetex", count.as_bytes()];
         args.extend(receipts.iter().flat_map(|(key, receipt)| [key.as_ref(), receipt.as_slice()]));
         args.extend([b"px".as_slice(), lifetime.as_bytes()]);
@@ -115,5 +115,3 @@ const REPLY_BYTES_MAX: u64 = 64 << 10;
 const REPLIES_BYTES_MAX: u64 = 64 << 20;
 /// The short receipts of about 100,000 connections.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// A receipt outlasts every attempt at its job, even if the members' clocks differ by a minute.
-const LIFETIME_MS: u64 = 2 * ReadSet::AGE_MS_MAX;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use triune_cache::internal::{Batch, Budget, End, ReadSet, Watch};
+use triune_cache::internal::{Batch, Budget, End, ReadSet, Receipt, Watch};
 use triune_cache::testing::{BatchExecution, Durable, Loader, ReplyPolicy, Stamp};
 use triune_sim::Rng;
 
@@ -73,7 +73,10 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
             |count| Batch { commands: (0..count).flat_map(|_| request(&grammar.command())).collect(), ..batch("") };
         for step in 0..600 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
-            let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
+            // A receipt makes the replies a part of the rows, even on a replica that has no client.
+            let receipt = Receipt { key: "receipt".into(), serial: step + 1, sent_ms: stamp.now_ms };
+            let receipt = (step % 2 == 0).then(|| Box::new(receipt));
+            let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, receipt, ..draw(4) };
             let expected = steady.state.apply(&batch, stamp, ReplyPolicy::Collect);
             let wanted = rng.coin();
             let mut run = BatchExecution::new(batch.clone(), stamp, ReplyPolicy::collect_if(wanted));

@@ -18,6 +18,7 @@ mod loans;
 mod marks;
 mod memory;
 mod packed;
+mod receipts;
 mod sockets;
 mod txn;
 mod work;

@@ -8,6 +8,7 @@
 //! 3. When the faults end, a write succeeds.
 //! 4. A series is a pipeline of transactions and single commands that append letters to a key of its own. The key then
 //!    has the letters that were not rejected, once each and in order.
+//! 5. A forwarded write gets its reply, whichever other member fails. A library would repeat it after a closed connection.
 //!
 //! The keys have a hash tag of the `spanning` clients, whose moves take them from group to group. Some series use a
 //! database that is not sharded.
@@ -29,6 +30,9 @@ pub const SOMETIMES: [&str; 6] = [
     "Redis command rejected",
     "Redis outcome unknown",
 ];
+
+/// A member waits for 10 s to learn the outcome of a forwarded write, by a clock that may be fast.
+const DOUBT_MIN: Nanos = Nanos::from_secs(7);
 
 /// A member and a connection of its server.
 pub type Socket = (usize, ConnectionId);
@@ -127,6 +131,17 @@ impl RedisClients {
             _ => Err("unexpected replies".into()),
         };
         checked.map_err(|what| format!("Redis: {what}: sent at {:?}, answered with {lines:?}", call.sent_at))
+    }
+
+    /// Checks rule 5 for a connection that its server closes. `excused_at` is the last time at which that member had a
+    /// reason to give up on a write early.
+    pub fn check_close(&self, socket: Socket, now: Nanos, excused_at: Nanos) -> Result<(), String> {
+        let writes = |call: &&Call| call.token.is_some() || !call.letters.is_empty();
+        let Some(Call { sent_at, .. }) = self.open.get(&socket).filter(writes) else { return Ok(()) };
+        if excused_at < *sent_at && now.since(*sent_at) < DOUBT_MIN {
+            return Err(format!("Redis: a forwarded write has lost its connection: sent at {sent_at:?} on {socket:?}"));
+        }
+        Ok(())
     }
 
     /// These connections are gone, and the outcome of their calls is unknown.

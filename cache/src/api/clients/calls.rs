@@ -26,8 +26,8 @@ use super::route::Route;
 use crate::Batch;
 use crate::leader::router::unavailable;
 use crate::messages::{
-    Action, ClientKind, ConnectionId, DurableRequest, FIRST_GROUP, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK,
-    ToLeader,
+    Action, ClientKind, ConnectionId, DOUBT_WAIT, DurableRequest, FIRST_GROUP, Flow, Job, Mode, Reply, SUSPECT_AFTER,
+    Status, TICK, ToLeader,
 };
 use crate::model::error::{ErrorCode, LOADING};
 
@@ -180,7 +180,7 @@ impl Clients {
 
         // A data group that has lost its quorum must not delay the connection's commands for other groups.
         let is_lost = !has_leader && self.lost_groups.contains(&conn.pending.group) && !conn.pending.in_doubt;
-        let gives_up = is_lost || conn.pending.overdue || (conn.pending.optional && !reachable);
+        let gives_up = is_lost || conn.is_overdue() || (conn.pending.optional && !reachable);
         if gives_up {
             if !conn.pending.optional {
                 self.counters.unavailable += 1;
@@ -407,6 +407,8 @@ impl Clients {
                 // A read has no effect, so it can be rejected without waiting for an unresponsive leader.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
+            // The attempt may have popped an element, and its receipt will tell. That wait has a time limit of its own.
+            Progress::InLog(sent) if sent.writes && conn.pending.group != FIRST_GROUP => false,
             Progress::InLog(sent) if must_unblock && sent.writes => return self.close_in_doubt(conn),
             // The log has a time limit of its own.
             Progress::InLog(_) | Progress::AwaitsElement(_) => must_unblock,
@@ -529,7 +531,5 @@ const SHORT_TIMEOUT: Nanos = Nanos::from_millis(200);
 const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);
 /// The timeout for an optional result.
 const OPTIONAL_WAIT: Nanos = Nanos::from_secs(1);
-/// How long a write that may have run waits for a new leader before its connection is closed.
-const DOUBT_WAIT: Nanos = Nanos::from_secs(10);
 const KEY_LOCKED: &str = "TRYAGAIN A transaction across groups holds a key of this command";
 const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";

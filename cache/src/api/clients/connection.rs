@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::ANONYMOUS_BYTES_MAX;
 use super::batch_limit::BatchLimit;
@@ -44,6 +44,9 @@ pub(crate) struct Connection {
     pub(super) parser: Parser,
     pub(super) progress: Progress,
     pub(super) pending: PendingCommand,
+    /// The groups for which a command has waited too long, each with `received_bytes` at that time. The commands behind it
+    /// up to there have waited as long. Those for the same group are rejected too, instead of each waiting again.
+    pub(super) overdue_input: Vec<(GroupId, u64)>,
     /// The limit on the next batch for the log.
     pub(super) batch_limit: BatchLimit,
     pub(super) early_replies: EarlyReplies,
@@ -134,6 +137,7 @@ impl Connection {
             parser: Parser::default(),
             progress: Progress::Ready,
             pending: PendingCommand::default(),
+            overdue_input: Vec::new(),
             batch_limit: BatchLimit::LONG,
             early_replies: EarlyReplies::default(),
             output: Vec::new(),
@@ -158,6 +162,12 @@ impl Connection {
             watched_key_bytes: 0,
             subscriptions: Subscriptions::default(),
         }
+    }
+
+    /// Whether the current command must not wait for its group any longer.
+    pub(super) fn is_overdue(&self) -> bool {
+        let is_behind_overdue = self.overdue_input.iter().any(|(group, _)| *group == self.pending.group);
+        self.pending.overdue || (is_behind_overdue && !self.pending.in_doubt)
     }
 
     pub(super) fn is_open(&self) -> bool {

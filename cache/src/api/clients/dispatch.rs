@@ -37,9 +37,10 @@ impl Clients {
         // The parsed arguments borrow the input, while the handlers need the whole connection.
         let mut input = mem::take(&mut conn.input);
         let mut parser = mem::take(&mut conn.parser);
-        // A command that has waited too long for a leader is rejected. The commands behind it in the input have waited
-        // as long, so they are rejected too instead of each waiting again.
-        let overdue = conn.pending.overdue && !conn.pending.optional;
+        if conn.pending.overdue && !conn.pending.optional && conn.progress.is_ready() {
+            conn.overdue_input.retain(|(group, _)| *group != conn.pending.group);
+            conn.overdue_input.push((conn.pending.group, conn.received_bytes));
+        }
         while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
             // A full output stops only new commands. One that has already waited continues: it may be withholding the
             // output, as `SUBSCRIBE` does, and the output would then never drain.
@@ -52,7 +53,8 @@ impl Clients {
                 continue;
             }
 
-            conn.pending.overdue |= overdue;
+            let start = conn.received_bytes - input.len() as u64;
+            conn.overdue_input.retain(|(_, end)| start < *end);
             conn.pending.check_generation(self.router.layout.generation());
             // Before a login the parser accepts only small requests. A command that has begun must still parse again,
             // even if its user has lost the login meanwhile. The member's own program is trusted, and gets `NOAUTH`.
@@ -65,6 +67,10 @@ impl Clients {
                 // A transaction may wait after its commands are recorded. They must not join another client's batch.
                 self.end_batch(conn, self.router.time.now, 0);
                 conn.pending.overdue = false;
+                // The command is incomplete, so it has not waited.
+                if conn.progress.is_ready() {
+                    conn.overdue_input.clear();
+                }
                 break;
             }
             input.advance(consumed);

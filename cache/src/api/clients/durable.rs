@@ -63,6 +63,7 @@ impl Clients {
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
                     End::TooMuchWork => Reply::rejected(Error::TOO_MUCH_WORK),
                     End::OutOfMemory => Reply::rejected(Error::OOM),
+                    End::Unknown => return clients.close_in_doubt(conn),
                 },
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),

@@ -16,7 +16,7 @@
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
 //! 3. In group 0, only a leader shares writes. After an election a member resends its unacknowledged entries, but not one whose
 //!    client has disconnected. The other clients of a shared entry would lose their writes with it. At a follower, that
-//!    could follow from the crash of another member, the leader. A forwarded request is never resent, so it may be shared.
+//!    could follow from the crash of another member, the leader. A forwarded request is sent only once, so it may be shared.
 
 use std::collections::BTreeMap;
 use std::{mem, vec};

@@ -146,7 +146,7 @@ impl Clients {
             || conn.tracker.is_some()
             || conn.no_work_limit
             || self.activity.monitors.contains(&conn.id);
-        let has_failed = conn.pending.needs_own_batch || conn.pending.overdue;
+        let has_failed = conn.pending.needs_own_batch || conn.pending.overdue || !conn.overdue_input.is_empty();
         !is_restricted && !has_special_mode && !has_failed
     }
 

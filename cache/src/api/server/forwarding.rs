@@ -49,6 +49,7 @@ impl Server {
         let has_waiters = self.clients.has_durable_waiters();
         let router = &mut self.clients.router;
         router.expire_requests();
+        router.tick_receipts();
         let now = router.time.now;
         for (call, _) in self.txn_calls.extract_if(.., |_, deadline| *deadline <= now) {
             router.cancel(call);

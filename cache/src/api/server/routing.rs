@@ -161,6 +161,7 @@ impl Server {
     /// numbers from one sequence, so the number identifies the receiver.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &mut self.clients.router;
+        let Some((call, result)) = router.settle(call, result) else { return };
         for group in router.led_groups() {
             if let Some(leader) = &mut router.by_group[group].local_leader
                 && let Some(caller) = leader.end_request(call)

@@ -7,13 +7,14 @@
 //! | a data group | does not lead, with or without a replica | the leader (`local/forwarded.rs`) |
 //!
 //! A request is forwarded at most once. If its link ends, a read has not run, and neither has a write if the leader has sent
-//! its `End` boundary. Any other write has an unknown outcome.
+//! its `End` boundary. For any other batch that writes, `receipts.rs` finds out whether it has run.
 
 use triune_transport::{GroupId, Nanos};
 
 use super::{Router, UplinkStage};
+use crate::Batch;
 use crate::leader::local::Effect;
-use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP, Request, ToLeader, TxnCall};
+use crate::messages::{DOUBT_WAIT, DurableRequest, DurableResult, FIRST_GROUP, Request, ToLeader, TxnCall};
 
 /// A request that waits for the response of a leader on another member.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +33,7 @@ impl Router {
     }
 
     /// Sends a request under the number `call`. Its result comes back through `Server::on_durable_result`.
-    pub(crate) fn submit(&mut self, call: u64, group: GroupId, request: DurableRequest) {
+    pub(crate) fn submit(&mut self, call: u64, group: GroupId, mut request: DurableRequest) {
         if group == FIRST_GROUP || matches!(request, DurableRequest::CatchUp) {
             self.effects.push(Effect::Durable(call, group, request));
         } else if let Some(leader) =
@@ -41,6 +42,10 @@ impl Router {
             leader.begin_request(call, None);
             self.effects.push(Effect::Durable(call, group, request));
         } else if self.reachable_leader(group).is_some() {
+            // An inquiry has the receipt of its write.
+            if let DurableRequest::Write(Batch { receipt: receipt @ None, .. }) = &mut request {
+                *receipt = Some(Box::new(self.begin_write(call, group)));
+            }
             self.outstanding.insert(call, Outstanding { group, writes: request.writes(), sent_at: self.time.now });
             self.send_to_leader(group, ToLeader::Request(Request::new(call, request)));
         } else {
@@ -68,6 +73,7 @@ impl Router {
 
     /// Cancels a request whose result nothing waits for any more.
     pub(crate) fn cancel(&mut self, call: u64) {
+        self.forget_write(call);
         self.withdraw(call);
         if self.outstanding.remove(&call).is_none() {
             self.for_each_leader(|leader, _| _ = leader.end_request(call));
@@ -109,7 +115,7 @@ impl Router {
     pub(crate) fn expire_requests(&mut self) {
         let is_overdue = |Outstanding { group, writes, sent_at }: &Outstanding| {
             let silence = self.leader_silence(*group).min(self.time.now.since(*sent_at));
-            silence >= if *writes { WRITE_SILENCE_MAX } else { READ_SILENCE_MAX }
+            silence >= if *writes { DOUBT_WAIT } else { READ_SILENCE_MAX }
         };
         let overdue = self.outstanding.iter().filter(|(_, outstanding)| is_overdue(outstanding));
         for (call, Outstanding { group, writes, .. }) in Vec::from_iter(overdue.map(|(call, it)| (*call, *it))) {
@@ -149,7 +155,5 @@ pub(crate) fn unavailable(group: GroupId) -> String {
     format!("LOADING the key is in group {group}, which has no reachable leader; see `triune group list`")
 }
 
-/// How long a write that may have run waits for a silent leader.
-const WRITE_SILENCE_MAX: Nanos = Nanos::from_secs(10);
 /// How long a read waits for a silent leader. An election ends the wait sooner.
 const READ_SILENCE_MAX: Nanos = Nanos::from_secs(4);

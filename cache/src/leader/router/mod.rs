@@ -15,6 +15,7 @@
 mod forwarding;
 mod link;
 mod members;
+mod receipts;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ pub(crate) use self::forwarding::unavailable;
 pub(crate) use self::link::Frame;
 use self::link::Link;
 pub(crate) use self::members::Node;
+use self::receipts::Receipts;
 use crate::leader::local::{Effect, Leader};
 use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings};
 use crate::model::partition::{Layout, Ownership, Phase, Routing};
@@ -65,6 +67,7 @@ pub(crate) struct Router {
     pub(crate) routing: Routing,
     /// The forwarded requests without a response, by the number of their call.
     outstanding: BTreeMap<u64, Outstanding>,
+    receipts: Receipts,
     /// The results of the requests that have ended without a response. The server delivers them.
     pub(crate) results: Vec<(u64, DurableResult)>,
     /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
@@ -149,6 +152,7 @@ impl Router {
             layout: Layout::default(),
             routing: Routing::default(),
             outstanding: BTreeMap::new(),
+            receipts: Receipts::default(),
             results: Vec::new(),
             routing_updates: 0,
             link_bytes: 0,

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::Section;
+use super::{Receipt, Section};
 use crate::model::command::Command;
 use crate::model::databases::{DATABASES, TABLES};
 use crate::model::error::{Error, Result};
@@ -69,6 +69,9 @@ pub struct Batch {
     /// Set if scripts produced the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub read_set: Option<Box<ReadSet>>,
+    /// Set if the batch is a write that a member has forwarded, or an inquiry about one.
+    #[prost(message, optional, boxed, tag = "41")]
+    pub receipt: Option<Box<Receipt>>,
     /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 represents all
     /// slots.
     #[prost(fixed64, tag = "15")]
@@ -246,6 +249,11 @@ impl Replies {
     pub(super) fn total_bytes(&self) -> usize {
         self.bytes.len() + self.splices.bytes()
     }
+
+    /// Like [`Self::total_bytes`], with the replies of all sections.
+    pub(crate) fn bytes_with_sections(&self) -> usize {
+        self.total_bytes() + self.sections.iter().map(Self::total_bytes).sum::<usize>()
+    }
 }
 
 /// How a [`Batch`] ended.
@@ -269,4 +277,6 @@ pub enum End {
     /// The group does not have the slots, or a key is locked by a transaction. Nothing ran. Retry
     /// when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
     TryAgain,
+    /// A batch with this [`Receipt`] may have run before, and its replies are not stored. Nothing ran now.
+    Unknown,
 }

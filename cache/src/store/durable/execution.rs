@@ -6,7 +6,8 @@
 //! [`Durable`](super::Durable) calls [`BatchExecution::begin`] once, and then [`BatchExecution::proceed`] until it
 //! returns true. Where an execution pauses depends on the caller. What it does to the keyspace does not.
 //!
-//! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
+//! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads, unless the
+//! replies go into a receipt (`receipts.rs`).
 //!
 //! A batch that writes is subject to the work limit, in the same way on every replica:
 //!
@@ -22,6 +23,7 @@ use std::mem;
 use bytes::Buf as _;
 
 use super::cost::{Cost, copy_cost, cost_of};
+use super::receipts::PendingReceipt;
 use super::sections::Sections;
 use super::{Batch, Budget, End, LockedKeys, Replies, Stamp};
 use crate::model::command::{Call, Command, Flags};
@@ -41,8 +43,10 @@ pub struct BatchExecution {
     pub(super) has_begun: bool,
     /// Whether a read that skips the log would have got a fill token. Its replies are void then.
     pub(super) needs_log: bool,
-    /// Whether this member waits for the replies. Otherwise reads are skipped.
-    replies_wanted: bool,
+    /// Whether this member waits for the replies.
+    has_client: bool,
+    /// Set from the start of a forwarded write to its end.
+    receipt: Option<PendingReceipt>,
     /// Whether the replies may share large strings with the keyspace.
     makes_splices: bool,
     replies: Replies,
@@ -103,8 +107,8 @@ enum Verdict {
     Reject,
     /// The pipeline has used its share of the limit. The client's member resends the rest.
     EndEarly,
-    /// The command is a long read, which runs on another thread.
-    Defer,
+    /// The command is a read that uses the pipeline's whole share. It is the first, and will be the only one.
+    ReadAlone,
 }
 
 /// How the work limit applies to a batch.
@@ -139,7 +143,8 @@ impl BatchExecution {
             stamp,
             has_begun: false,
             needs_log: false,
-            replies_wanted: reply_policy == ReplyPolicy::Collect,
+            has_client: reply_policy == ReplyPolicy::Collect,
+            receipt: None,
             makes_splices: false,
             replies,
             write_reply_bytes: 0,
@@ -201,6 +206,13 @@ impl BatchExecution {
         keyspace.set_limit(bytes_max);
         self.has_begun = true;
 
+        // This comes before any check of slots and locks. A receipt stays in its group when the slots move.
+        if let Some(replies) = self.check_receipt(keyspace) {
+            self.batch.commands.clear();
+            self.replies = replies;
+            return;
+        }
+
         if self.kind == Kind::Checked && self.batch.read_set.is_some() {
             self.kind = Kind::Unlimited;
         } else if self.kind == Kind::Checked {
@@ -208,12 +220,28 @@ impl BatchExecution {
             self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
         } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
             self.replies.end = end;
+            // Nothing runs, and that is what an inquiry concludes from a missing receipt.
+            self.receipt = None;
         } else if !self.batch.sections.is_empty() {
             let sections = Box::new(Sections::take_from(&mut self.batch));
             self.begin_section(keyspace, sections);
         } else if self.batch.read_set.is_none() {
             self.choose_kind(keyspace);
         }
+    }
+
+    /// Returns the result if the batch's receipt decides it. Otherwise a batch that writes will store one.
+    fn check_receipt(&mut self, keyspace: &mut Keyspace) -> Option<Replies> {
+        let receipt = self.batch.receipt.take()?;
+        if let Some(replies) = receipt.earlier_result(keyspace) {
+            return Some(replies);
+        }
+        if self.batch.commands.is_empty() {
+            return Some(receipt.fence(keyspace, self.stamp.now_ms));
+        }
+        // A batch that only reads can run again.
+        self.receipt = self.batch.may_change_keyspace().then(|| PendingReceipt::new(*receipt));
+        None
     }
 
     fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
@@ -296,7 +324,7 @@ impl BatchExecution {
             if self.work > work_max {
                 self.replies.end = End::TooMuchWork;
             }
-        } else if !self.replies_wanted {
+        } else if !self.has_client {
             // The batch only reads, and its client is at another member.
             self.batch.commands.clear();
         } else if self.batch.estimate(keyspace, now_ms, self.read_work_max) > self.read_work_max {
@@ -336,7 +364,12 @@ impl BatchExecution {
     /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
     pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
         while self.run_commands(keyspace, budget) {
-            let Some(sections) = self.sections.take() else { return true };
+            let Some(sections) = self.sections.take() else {
+                if let Some(receipt) = self.receipt.take() {
+                    receipt.store(keyspace, self.stamp.now_ms, &self.replies);
+                }
+                return true;
+            };
             self.end_section(keyspace, sections);
         }
         false
@@ -366,10 +399,9 @@ impl BatchExecution {
             // Estimate the command, unless neither the limit nor the budget needs that.
             let command = Command::resolve(&args);
             let call = command.as_ref().ok().and_then(|command| self.call(command, &args));
-            let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));
             // A pipeline that writes must end at the same command on every replica, so it counts skipped reads too.
             let limit = self.pipeline_limit();
-            let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
+            let needs_cost = limit.is_some() || !self.skips(call) && *budget != Budget::UNLIMITED;
             let cost = match call {
                 Some(call) if needs_cost => cost_of(keyspace, call),
                 _ => Cost::default(),
@@ -383,7 +415,14 @@ impl BatchExecution {
                 Verdict::Run => false,
                 Verdict::Reject => true,
                 Verdict::EndEarly => break,
-                Verdict::Defer => {
+                // No write has run or can follow, so there is no need for a receipt.
+                Verdict::ReadAlone if !self.has_client || cost.work <= self.read_work_max => {
+                    self.receipt = None;
+                    false
+                }
+                // The read is above this member's budget, and runs on another thread.
+                Verdict::ReadAlone => {
+                    self.receipt = None;
                     self.batch.commands.truncate(args.consumed);
                     // The stated flags include those of the writes that were just cut off.
                     self.batch.flags = None;
@@ -391,6 +430,7 @@ impl BatchExecution {
                     break;
                 }
             };
+            let is_skipped = self.skips(call);
             if !budget.spend(|| if is_skipped || is_rejected { args.consumed as u64 } else { cost.total() }) {
                 return false;
             }
@@ -417,9 +457,24 @@ impl BatchExecution {
                 }
             }
             self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
+            if let (Some(receipt), Some(call)) = (&mut self.receipt, call)
+                && !call.command.may_change_keyspace()
+            {
+                receipt.add_read(call.command, reply_bytes as usize);
+            }
             self.batch.commands.advance(args.consumed);
         }
         true
+    }
+
+    /// Whether this replica computes the replies. Otherwise it skips the reads.
+    fn wants_replies(&self) -> bool {
+        self.has_client || self.receipt.as_ref().is_some_and(PendingReceipt::needs_replies)
+    }
+
+    /// Whether the command is invalid, or is a read that this replica skips.
+    fn skips(&self, call: Option<Call<'_>>) -> bool {
+        call.is_none_or(|call| !self.wants_replies() && !self.runs_everywhere(call.command))
     }
 
     fn may_continue(&self) -> bool {
@@ -438,7 +493,7 @@ impl BatchExecution {
     /// Whether the command that just ran is a pop that had blocked at this member, and now has its reply. The member
     /// must then learn what is left for its other waiters: a list or a sorted set is ready only when it is new.
     fn has_answered_woken_pop(&self, command: &Command) -> bool {
-        let is_answered = self.replies_wanted && self.replies.end == End::Complete;
+        let is_answered = self.has_client && self.replies.end == End::Complete;
         self.batch.has_blocked && is_answered && matches!(command.group(), "list" | "sorted-set")
     }
 
@@ -454,8 +509,8 @@ impl BatchExecution {
         let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
         if is_long && (self.may_end_early() || self.sections.is_some()) {
             Verdict::EndEarly
-        } else if is_long && !command.may_change_keyspace() && self.replies_wanted && cost.work > self.read_work_max {
-            Verdict::Defer
+        } else if is_long && !command.may_change_keyspace() {
+            Verdict::ReadAlone
         } else if cost.work > work_max
             && command.is_write()
             && !command.cost.only_removes()
@@ -503,6 +558,9 @@ impl BatchExecution {
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
         let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
+        // The client's replica counts the access, and the hit or miss.
+        let is_for_receipt = may_skip && !self.has_client;
+        let wants_replies = self.wants_replies();
         let fill_mode = self.fill_mode();
         let Batch { resp3, bytes_max, .. } = self.batch;
         // 0 means no limit.
@@ -519,11 +577,11 @@ impl BatchExecution {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
-            _ if may_skip && !self.replies_wanted => {}
+            _ if may_skip && !wants_replies => {}
             _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
-                keyspace.no_touch = self.batch.no_touch;
+                keyspace.no_touch = self.batch.no_touch || is_for_receipt;
                 keyspace.fill_mode = fill_mode;
                 keyspace.freshness = self.batch.freshness();
                 keyspace.set_local_read(may_skip || !self.has_begun);
@@ -557,7 +615,7 @@ impl BatchExecution {
         if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
         }
-        if !self.replies_wanted || self.batch.read_set.is_some() {
+        if !self.wants_replies() || self.batch.read_set.is_some() {
             self.replies.bytes.clear();
         } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.

@@ -13,6 +13,7 @@
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is rejected, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //! 6. Only the log grants fill tokens. `FILL.GET` is a read, but goes through the log if it would get one.
+//! 7. A forwarded write stores its replies (`receipts.rs`), so a change to any reply needs a new revision too.
 //!
 //! Scripts cannot follow these rules, so only the commands that they call are logged: see `loan.rs` and
 //! `scripting/draft.rs`.
@@ -27,8 +28,10 @@ mod execution;
 mod loan;
 mod locked_keys;
 mod read_set;
+mod receipts;
 mod sections;
 mod steps;
+mod wire_replies;
 
 pub use batch::{Batch, End, Eviction, ReadSet, Replies, RequestLimit};
 use bytes::Bytes;
@@ -43,8 +46,11 @@ pub(crate) use execution::{OVERSHOOT_BYTES_MAX, SHORT_PIPELINE_COMMANDS, can_gro
 use loan::Lent;
 pub use loan::Loan;
 pub(crate) use locked_keys::LockedKeys;
+pub(crate) use receipts::RECEIPT_LIFETIME_MS;
+pub use receipts::Receipt;
 pub use sections::Section;
 use steps::SlotRows;
+pub(crate) use wire_replies::WireReplies;
 
 use crate::model::command::{Call, Command, Flags};
 use crate::model::databases::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};

@@ -78,7 +78,7 @@ pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report}
 pub use op::{Finish, Op};
 pub use participant::{CurrentMaxMemory, Forwarder};
 pub use permissions::rules_of;
-use prepared::{PreparedLocks, Uncollected};
+use prepared::{Committed, PreparedLocks};
 pub use size::KeyspaceSize;
 pub(crate) use size::{DatabaseSizes, ReplicaSizes};
 
@@ -96,8 +96,8 @@ pub struct CacheStore {
     lock_queue: LockQueue,
     /// Whether a request at this member has hit a locked key since the last release.
     has_lock_conflict: bool,
-    /// Set while a commit runs whose results the coordinator will request later.
-    keeps_results: Option<Uncollected>,
+    /// Set while a commit runs whose results the coordinator may request later.
+    keeps_results: Option<Committed>,
     /// In group 0: what the service knows about the slots. This group's own log learns of a move only when it has ended, but
     /// transactions must find their keys before that.
     routing: Routing,
@@ -575,8 +575,8 @@ impl CacheStore {
                     cx.emit(Event::Published(publications));
                 }
                 let results = commit.finish();
-                if let Some(uncollected) = self.keeps_results.take() {
-                    self.prepared.keep_results(uncollected, &results);
+                if let Some(committed) = self.keeps_results.take() {
+                    self.prepared.keep_results(committed, &results);
                 }
                 Some(CacheReply::Txn(results))
             }

@@ -10,7 +10,7 @@
 //!
 //! Recovery finishes a transaction whose coordinator is late.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::ops::Bound::Unbounded;
 
@@ -36,9 +36,11 @@ pub(super) struct PreparedLocks {
     digest: u64,
     /// The IDs whose rows must be written or deleted.
     changed: BTreeSet<u64>,
-    /// The results of the transactions that recovery has committed before their coordinator, each with the time of its vote.
-    /// They are not in the rows.
-    uncollected: BTreeMap<u64, (u64, Vec<StepResult>)>,
+    /// The results of the last commits, oldest first. A coordinator gets them here if recovery has committed before it, or
+    /// if the leader that applied its commit has failed to respond. They are not in the rows.
+    results: VecDeque<(Committed, Vec<StepResult>)>,
+    /// The memory of `results`.
+    result_bytes: usize,
 }
 
 /// A row of [`TABLE`], under the transaction's ID. The row with the empty key has the last serial.
@@ -52,9 +54,9 @@ pub(super) struct Prepared {
     pub(super) voted_at_ms: u64,
 }
 
-/// Identifies a commit whose results must wait for their coordinator.
+/// Identifies a commit whose results its coordinator may request later.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Uncollected {
+pub(super) struct Committed {
     pub(super) id: u64,
     pub(super) voted_at_ms: u64,
 }
@@ -116,7 +118,9 @@ impl PreparedLocks {
         self.changed.insert(id);
 
         // Drop results that no coordinator will request any more.
-        self.uncollected.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCOLLECTED_MS_MAX);
+        while self.results.front().is_some_and(|(first, _)| now_ms.saturating_sub(first.voted_at_ms) >= RESULT_MS_MAX) {
+            self.drop_oldest_results();
+        }
         self.last_serial
     }
 
@@ -130,18 +134,28 @@ impl PreparedLocks {
         Some(prepared)
     }
 
-    /// Keeps results for their coordinator. If there is no space they are dropped, and the coordinator reports that it
-    /// does not know the outcome.
-    pub(super) fn keep_results(&mut self, Uncollected { id, voted_at_ms }: Uncollected, results: &[StepResult]) {
-        let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();
-        let kept: usize = self.uncollected.values().map(|(_, results)| size(results)).sum();
-        if kept + size(results) <= BYTES_MAX && self.uncollected.len() < TRANSACTIONS_MAX {
-            self.uncollected.insert(id, (voted_at_ms, results.to_vec()));
+    /// Keeps results for their coordinator, in place of the oldest ones. A coordinator that misses them reports that it does
+    /// not know the outcome.
+    pub(super) fn keep_results(&mut self, committed: Committed, results: &[StepResult]) {
+        while self.results.len() >= TRANSACTIONS_MAX || self.result_bytes > RESULT_BYTES_MAX {
+            self.drop_oldest_results();
+        }
+        let bytes = bytes_of(results);
+        if bytes <= BYTES_MAX {
+            self.result_bytes += bytes;
+            self.results.push_back((committed, results.to_vec()));
         }
     }
 
-    pub(super) fn collect_results(&mut self, id: u64) -> Option<Vec<StepResult>> {
-        Some(self.uncollected.remove(&id)?.1)
+    /// O(commits).
+    pub(super) fn results_of(&self, id: u64) -> Option<Vec<StepResult>> {
+        self.results.iter().rfind(|(committed, _)| committed.id == id).map(|(_, results)| results.clone())
+    }
+
+    fn drop_oldest_results(&mut self) {
+        if let Some((_, results)) = self.results.pop_front() {
+            self.result_bytes -= bytes_of(&results);
+        }
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
@@ -199,9 +213,15 @@ impl Prepared {
     }
 }
 
+fn bytes_of(results: &[StepResult]) -> usize {
+    results.iter().map(|result| 128 + result.encoded_len()).sum()
+}
+
 pub(super) const TABLE: Table = Table(9);
 // These two limits decide the result of an entry, so they are part of the log format.
 const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
 /// How long results wait for their coordinator. It is longer than a coordinator retries its commit.
-const UNCOLLECTED_MS_MAX: u64 = 30_000;
+const RESULT_MS_MAX: u64 = 30_000;
+/// The memory of the results that are kept, apart from the newest.
+const RESULT_BYTES_MAX: usize = 8 << 20;

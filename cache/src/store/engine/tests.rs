@@ -139,6 +139,18 @@ fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
 }
 
 #[test]
+fn a_follower_has_the_results_of_a_commit_that_the_coordinator_repeats() {
+    let mut replica = Replica::with_prepared_txn();
+    let command = CommandId { session: 2, seq: 1 };
+    let origin = Origin { index: Index(1), stamp_ms: 50, seed: 1, command, ticket: None };
+    let finish = Op::Finish(Finish::by_coordinator(1, Some(Branch::Success)));
+    replica.0.apply(&mut Context::new(Nanos::ZERO), &origin, finish).unwrap();
+    for _ in 0..2 {
+        assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+    }
+}
+
+#[test]
 fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
     let mut replica = Replica::with_prepared_txn();
     let mut cx = Context::new(Nanos::ZERO);

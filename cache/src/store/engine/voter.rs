@@ -13,7 +13,7 @@ use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::job::Work;
 use super::op::Finish;
-use super::prepared::{Prepared, Uncollected};
+use super::prepared::{Committed, Prepared};
 use super::{CacheReply, CacheStore, Event, Op, rejection};
 use crate::model::partition;
 use crate::store::durable::{ReplyPolicy, Stamp};
@@ -81,8 +81,8 @@ impl CacheStore {
     ) -> Step<CacheReply> {
         let Finish { id, succeeded, is_from_coordinator } = finish;
         let Some(Prepared { txn, voted_at_ms, .. }) = self.prepared.remove(self.durable.locked_keys_mut(), id) else {
-            // The transaction has finished already. If recovery committed it, its results wait for the coordinator.
-            let results = if is_from_coordinator { self.prepared.collect_results(id) } else { None };
+            // The transaction has finished already. If it has committed, its results wait for the coordinator.
+            let results = if is_from_coordinator { self.prepared.results_of(id) } else { None };
             return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
         };
 
@@ -91,14 +91,13 @@ impl CacheStore {
         self.notify_locks_released(cx);
 
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
-        // If recovery commits first, the coordinator's commit will find no transaction. Its client still wants the
-        // results, and may get them from any later leader, so every replica keeps them.
-        self.keeps_results = (!is_from_coordinator).then_some(Uncollected { id, voted_at_ms });
+        // The coordinator's commit finds no transaction if recovery has been first, or if it is repeated after a failover.
+        // Its client still wants the results, and may get them from any later leader, so every replica keeps them.
+        self.keeps_results = Some(Committed { id, voted_at_ms });
         self.tracker = txn.tracker;
         // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
-        let reply_policy = ReplyPolicy::collect_if(!is_from_coordinator || origin.ticket.is_some());
-        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))));
+        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, ReplyPolicy::Collect))));
         self.advance(cx)
     }
 

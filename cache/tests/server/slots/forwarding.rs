@@ -51,8 +51,55 @@ fn planned_changes_of_term_lose_no_write_no_connection_and_no_notification() {
     }
 }
 
+/// Sends the commands at once. Returns when the leader has logged them, and none of its messages has reached member 0.
+fn commit_without_response(sim: &mut Simulation, conn: Conn, commands: &str) {
+    let before = sim.write_count();
+    sim.broken_link = Some((2, 0));
+    sim.send(conn, &commands.replace(';', "\r\n"));
+    sim.until(|sim| sim.write_count() > before);
+}
+
+fn crash_leader(sim: &mut Simulation) {
+    sim.restart(2);
+    sim.broken_link = None;
+}
+
+/// Returns the replies to all that the connection has sent.
+fn replies(sim: &mut Simulation, conn: Conn) -> String {
+    sim.send(conn, "PING");
+    let mut replies = Vec::new();
+    while !replies.last().is_some_and(|last: &String| last.ends_with("+PONG") || last == "CLOSED") {
+        replies.push(sim.reply(conn));
+    }
+    replies.join(" ").trim_end_matches(" +PONG").into()
+}
+
+/// The seeds elect each of the members, including the client's and the one that has crashed.
 #[test]
-fn a_crash_of_the_leader_closes_the_connection_of_a_write_and_repeats_a_read() {
+fn a_write_that_its_leader_has_committed_before_a_crash_runs_once_and_has_its_reply() {
+    let cases = [
+        ("RPOP a", "$1 x"),
+        ("BRPOP a 0", "*2 $1 a $1 x"),
+        ("LLEN a;RPOP a;LLEN a", ":2 $1 x :1"),
+        ("MULTI;LINDEX a -1;LTRIM a 0 -2;EXEC", "+OK +QUEUED +QUEUED *2 $1 x +OK"),
+        ("MULTI;RPOP a;EXEC;MULTI;LLEN a;EXEC", "+OK +QUEUED *1 $1 x +OK +QUEUED *1 :1"),
+        #[cfg(feature = "lua")]
+        ("EVAL \"return redis.call('RPOP', KEYS[1])\" 1 a", "$1 x"),
+    ];
+    for (seed, (commands, expected)) in (0..).zip(cases.repeat(3)) {
+        let sim = &mut start(seed);
+        let conn = connect(sim, 0);
+        sim.call(conn, "LPUSH a x y");
+        commit_without_response(sim, conn, commands);
+        crash_leader(sim);
+        assert_eq!(replies(sim, conn), expected, "seed {seed}");
+        assert_eq!(sim.call(conn, "LRANGE a 0 -1"), "*1 $1 y", "seed {seed}");
+        sim.compare_replicas();
+    }
+}
+
+#[test]
+fn a_write_and_a_read_that_a_crashed_leader_has_not_committed_run_at_the_next_one() {
     let sim = &mut start(1);
     let [writer, reader] = [(); 2].map(|()| connect(sim, 0));
     sim.call(writer, "SET {a}:other 1");
@@ -60,7 +107,76 @@ fn a_crash_of_the_leader_closes_the_connection_of_a_write_and_repeats_a_read() {
     sim.send(reader, "GET {a}:other");
     sim.until(|sim| sim.groups[GROUP].has_proposals());
     sim.restart(2);
-    assert_eq!([writer, reader].map(|conn| sim.reply(conn)), ["CLOSED", "$1 1"]);
+    assert_eq!([writer, reader].map(|conn| sim.reply(conn)), [":1", "$1 1"]);
+}
+
+#[test]
+fn a_pop_that_found_nothing_before_a_crash_gets_a_later_element() {
+    let sim = &mut start(1);
+    let [worker, producer] = [0, 1].map(|member| connect(sim, member));
+    commit_without_response(sim, worker, "BRPOP a 0");
+    assert_eq!(sim.call(producer, "LPUSH a x"), ":1");
+    crash_leader(sim);
+    assert_eq!(sim.reply(worker), "*2 $1 a $1 x");
+}
+
+#[test]
+fn a_write_in_doubt_has_its_reply_although_its_slot_has_moved() {
+    let sim = &mut start(1);
+    let conn = connect(sim, 0);
+    commit_without_response(sim, conn, "INCR a");
+    crash_leader(sim);
+    sim.isolated = Some(0);
+    let slot = triune_cache::slot(b"a");
+    sim.assign(slot..=slot, 1);
+    sim.until(|sim| sim.layout().map.group_of(slot) == GroupId(1));
+    sim.isolated = None;
+    assert_eq!(sim.reply(conn), ":1");
+    assert_eq!(sim.call(conn, "INCR a"), ":2");
+}
+
+#[test]
+fn a_write_in_doubt_gets_no_error_from_a_group_that_stays_without_a_leader() {
+    let sim = &mut start(1);
+    let [writer, other] = [(); 2].map(|()| connect(sim, 0));
+    commit_without_response(sim, writer, "INCR a");
+    // The next leader is not reachable either.
+    sim.elect(GROUP, 2);
+    assert_eq!(sim.call(other, "INCR b;INCR c"), ":1");
+    assert_eq!(sim.reply(writer), "CLOSED");
+}
+
+#[test]
+fn receipts_take_no_entries_of_their_own_and_do_not_pile_up() {
+    let sim = &mut start(1);
+    let conn = connect(sim, 0);
+    sim.call(conn, "SET a 1;SET a 1");
+    let entries = sim.write_count();
+    let bytes = sim.used_bytes(2, GROUP);
+    for _ in 0..50 {
+        let conn = connect(sim, 0);
+        sim.call(conn, "SET a 1");
+    }
+    assert_eq!((sim.write_count(), sim.used_bytes(2, GROUP)), (entries + 50, bytes));
+
+    sim.call(conn, "SETRANGE {a}large 100000 x;GETDEL {a}large");
+    let popped_at = sim.now;
+    sim.until(|sim| sim.used_bytes(2, GROUP) < bytes + 1_000);
+    assert!(sim.now.since(popped_at) < Nanos::from_secs(1), "a large reply has stayed until it expired");
+}
+
+#[test]
+fn a_pipeline_that_has_waited_for_one_group_fails_only_for_its_keys() {
+    let sim = &mut start(1);
+    let conn = connect(sim, 0);
+    let epoch = sim.groups[GROUP].epoch;
+    sim.input(0, Input::Gossip(GroupId(GROUP as u32), None, epoch));
+    let sent_at = sim.now;
+    sim.send(conn, "INCR a\r\nINCR b\r\nECHO -\r\nINCR a\r\nINCR c");
+    let replies = replies(sim, conn);
+    let results = Vec::from_iter(replies.split(' ').filter(|word| word.starts_with(':') || *word == "-LOADING"));
+    assert_eq!(results, ["-LOADING", ":1", "-LOADING", ":1"]);
+    assert!(sim.now.since(sent_at) < Nanos::from_secs(4), "the second command for the group has waited again");
 }
 
 #[test]

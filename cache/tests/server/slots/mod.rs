@@ -258,8 +258,7 @@ fn a_write_whose_reply_is_lost_in_a_handover_does_not_run_again() {
     sim.send(conn, "INCR c");
     sim.step();
     sim.hand_over(1);
-    assert_eq!(sim.reply(conn), "CLOSED");
-    let conn = sim.connect(0, Mode::Standalone);
+    assert_eq!(sim.reply(conn), ":4");
     assert_eq!(sim.call(conn, "GET c"), "$1 4");
 }
 
@@ -280,7 +279,7 @@ fn write_during_handover(sim: &mut Simulation, lost: (usize, usize)) -> Vec<Stri
 #[test]
 fn a_reply_that_was_lost_before_a_restart_disconnects_no_later_client() {
     let (mut sim, _) = start();
-    assert_eq!(write_during_handover(&mut sim, (1, 0)), ["CLOSED"; 200]);
+    assert_eq!(write_during_handover(&mut sim, (1, 0)), Vec::from_iter((4..204).map(|count| format!(":{count}"))));
     sim.restart(0);
     let conn = sim.connect(0, Mode::Standalone);
     for successor in [0, 1] {

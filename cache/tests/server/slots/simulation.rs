@@ -162,9 +162,13 @@ impl Simulation {
 
     /// The number of writes of clients in all logs.
     pub(super) fn write_count(&self) -> usize {
-        let is_write = |request: &DurableRequest| matches!(request, DurableRequest::Write(_));
         let entries = self.groups.iter().flat_map(|group| &group.log);
         entries.filter(|(entry, _)| matches!(entry, Entry::Request { request, .. } if is_write(request))).count()
+    }
+
+    /// The memory of the keys on a member's replica, with the hidden ones.
+    pub(super) fn used_bytes(&self, index: usize, group: usize) -> u64 {
+        self.members[index].replicas[group].durable.stats().used_bytes
     }
 
     /// Whether all replicas of the group have the slot.
@@ -497,6 +501,13 @@ impl Replica {
             Some(value) => _ = self.rows.insert(key.into(), value.into()),
             None => _ = self.rows.remove(&*key),
         });
+    }
+}
+
+fn is_write(request: &DurableRequest) -> bool {
+    match request {
+        DurableRequest::InTerm(_, request) => is_write(request),
+        request => matches!(request, DurableRequest::Write(_)),
     }
 }
 

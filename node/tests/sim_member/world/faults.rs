@@ -14,7 +14,7 @@ use triune_member::testing::Member;
 use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, Simulation, Workload};
+use super::{Ev, Simulation};
 use crate::node::Node;
 
 impl Simulation {
@@ -77,7 +77,7 @@ impl Simulation {
         self.net.start(now, self.nodes[n].id, &mut out);
         self.deliveries(out);
         self.start_server(n);
-        if self.is_restored || self.workload == Workload::Slots {
+        if self.is_restored || self.workload.has_only_slots() {
             return Ok(());
         }
         let stream = self.nodes[n].stream;

@@ -184,6 +184,8 @@ pub enum Workload {
     /// Only the Redis clients and the transactions across groups run, while all slots and the data groups move. The seed ends
     /// without the scenarios that follow the faults in the others.
     Slots,
+    /// Like `Slots`, but forwarded writes store no receipts. Some seeds must fail.
+    SlotsWithoutReceipts,
     /// Only the clients with transactions run, and a new cluster then starts from a cut. That is several times as fast.
     Restore,
     /// Like `Restore`, but backups are taken all the time, and the new cluster starts from one of them.
@@ -197,6 +199,10 @@ pub enum Workload {
 }
 
 impl Workload {
+    const fn has_only_slots(self) -> bool {
+        matches!(self, Self::Slots | Self::SlotsWithoutReceipts)
+    }
+
     const fn takes_backups(self) -> bool {
         matches!(self, Self::Backup | Self::BackupWithoutFreeze)
     }
@@ -325,7 +331,7 @@ struct Simulation {
 pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
     let restores = workload.restores();
-    let only_slots = workload == Workload::Slots;
+    let only_slots = workload.has_only_slots();
     // Most of these have more members than a data group has replicas.
     let is_placed =
         seed % 4 == 3 || (restores && seed % 4 == 1) || only_slots || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
@@ -365,9 +371,10 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     world.clients.has_only_orders = restores;
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
-    let result = match workload {
-        Workload::Slots => world.live_with_slots(steps_max),
-        _ => world.live(if is_placed { 3 * steps_max } else { steps_max }),
+    let result = if only_slots {
+        world.live_with_slots(steps_max)
+    } else {
+        world.live(if is_placed { 3 * steps_max } else { steps_max })
     };
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
@@ -389,7 +396,7 @@ impl Simulation {
             .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
             .collect();
         let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
-        let only_slots = workload == Workload::Slots;
+        let only_slots = workload.has_only_slots();
         let moves_slots = data_groups > 0 && (only_slots || rng.fork("slots").below(3) > 0);
         let spanning = moves_slots.then(|| SpanningClients::new(&rng, only_slots));
         let last_group = GroupId(FIRST_DATA_GROUP.0 + data_groups.saturating_sub(1));

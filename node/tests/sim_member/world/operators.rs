@@ -143,7 +143,7 @@ impl Simulation {
             RestartStep::Returns { n, since } => {
                 let answers = match self.workload {
                     // It has no client of the key-value store.
-                    Workload::Slots => {
+                    Workload::Slots | Workload::SlotsWithoutReceipts => {
                         self.nodes[n].member.as_ref().and_then(Member::view).is_some_and(|it| it.leader.is_some())
                     }
                     _ => self.nodes[n].answered_at.is_some_and(|at| at >= since),

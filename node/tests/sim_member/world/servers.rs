@@ -12,8 +12,8 @@ use triune_consensus::{MachineEffect, MachineInput};
 use triune_member::api::{Call, Header, Output, Reply, Request, RequestError, RequestId, WaitPolicy};
 use triune_transport::{GroupId, Nanos};
 
-use super::slots::{CLOSED_IN_DOUBT, SlotView};
-use super::{Ev, Simulation};
+use super::slots::{CLOSED_IN_DOUBT, SlotView, drop_receipt};
+use super::{Ev, Simulation, Workload};
 use crate::redis::{RedisClients, Socket};
 use crate::spanning::SpanningClients;
 
@@ -178,7 +178,7 @@ impl Simulation {
         for message in thread.inbox.drain(..) {
             match message {
                 Message::Input(input) => {
-                    thread.slots.observe_input(&input, &mut self.counters);
+                    thread.slots.observe_input(now, &input, &mut self.counters);
                     server.step(&clock, *input);
                 }
                 Message::Call(id, call, timeout) => {
@@ -224,7 +224,10 @@ impl Simulation {
                 let (channel, frame) = (SERVICE.channel, SERVICE.frame(&body).into());
                 return self.execute(n, vec![MachineEffect::Send { to, channel, frame }]);
             }
-            Effect::Durable(number, group, request) => {
+            Effect::Durable(number, group, mut request) => {
+                if self.workload == Workload::SlotsWithoutReceipts {
+                    drop_receipt(&mut request);
+                }
                 if self.servers[&n].server.callers_of(number).count() > 1 {
                     self.counters.hit("Redis request shared");
                 }
@@ -263,7 +266,11 @@ impl Simulation {
         let (Some(thread), mut bytes) = (self.servers.get_mut(&n), Vec::new()) else { return Ok(()) };
         let flow = thread.server.take_output(id, &mut bytes);
         thread.server.output_sent(id);
+        let excused_at = thread.slots.excused_at;
         self.redis.receive((n, id), &bytes, &mut self.counters)?;
+        if matches!(flow, Flow::Finish | Flow::Abort) {
+            self.redis.check_close((n, id), self.now, excused_at)?;
+        }
         self.scripts.receive((n, id), &bytes, &mut self.counters)?;
         self.signals.receive((n, id), &bytes);
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
@@ -283,7 +290,10 @@ impl Simulation {
     fn durable_answered(&mut self, id: RequestId, result: Result<Reply, RequestError>) {
         let (n, number, durable) = self.server_calls.remove(&id).expect("the caller checked");
         match durable.answered(result) {
-            Break(result) => self.tell_server(n, Input::Durable(number, result)),
+            Break(result) => {
+                let result = self.tamper_with_result(n, number, result);
+                self.tell_server(n, Input::Durable(number, result));
+            }
             Continue(call) => {
                 let id = self.call_member_with(n, call, durable.wait);
                 self.server_calls.insert(id, (n, number, durable));

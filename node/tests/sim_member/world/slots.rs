@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::internal::partition::{Layout, SlotMap, Step};
 use triune_cache::internal::store::Op;
+use triune_cache::internal::{End, Replies};
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_member::api::{Call, FIRST_GROUP, Request};
 use triune_member::testing::Member;
@@ -24,12 +25,14 @@ use crate::node::Node;
 use crate::operator::Task;
 
 /// Events that must occur over many seeds.
-pub const OF_SLOTS: [&str; 6] = [
+pub const OF_SLOTS: [&str; 8] = [
     "data group activated",
     "durable request forwarded",
     "call of a coordinator forwarded",
     "forwarded call not run",
     "handover with requests in flight",
+    "forwarded write answered from its receipt",
+    "forwarded write found not to have run",
     CLOSED_IN_DOUBT,
 ];
 
@@ -59,6 +62,17 @@ pub(super) struct SlotView {
     groups: BTreeMap<GroupId, Option<Nanos>>,
     /// The groups of the durable requests that this member's replicas work on, by the server's number.
     requests: BTreeMap<u64, GroupId>,
+    /// The requests with a receipt that they work on.
+    receipts: BTreeMap<u64, ReceiptUse>,
+    /// The last time at which no receipt could help a write of this member's clients: its own replica did not know an
+    /// outcome, or a data group lost its last slot.
+    pub(super) excused_at: Nanos,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ReceiptUse {
+    Write,
+    Inquiry,
 }
 
 impl SlotView {
@@ -66,13 +80,23 @@ impl SlotView {
         self.map.group_of(triune_cache::slot(key.as_bytes()))
     }
 
-    pub(super) fn observe_input(&mut self, input: &Input, counters: &mut Counters) {
+    /// Returns what a request that has ended did with its receipt, if it had one.
+    pub(super) fn take_receipt(&mut self, number: u64) -> Option<ReceiptUse> {
+        self.receipts.remove(&number)
+    }
+
+    pub(super) fn observe_input(&mut self, now: Nanos, input: &Input, counters: &mut Counters) {
         match input {
             Input::Ownership(FIRST_GROUP, ownership) => {
                 let Layout { map, moving, .. } = &ownership.layout;
                 self.has_moves = moving.is_some() || map.moves_to(&ownership.goal).next().is_some();
             }
-            Input::Durable(number, _) => _ = self.requests.remove(number),
+            Input::Durable(number, result) => {
+                let is_own = self.requests.remove(number).is_none();
+                if is_own && matches!(result, DurableResult::Unknown) {
+                    self.excused_at = now;
+                }
+            }
             Input::HandOver(group, ..) if self.requests.values().any(|other| other == group) => {
                 counters.hit("handover with requests in flight");
             }
@@ -81,6 +105,9 @@ impl SlotView {
     }
 
     pub(super) fn observe_effect(&mut self, now: Nanos, effect: &Effect, layout: &Layout, counters: &mut Counters) {
+        if let Effect::Durable(number, _, request) = effect {
+            self.receipts.extend(receipt_use(request).map(|used| (*number, used)));
+        }
         match effect {
             Effect::Routing => self.observe_layout(now, layout, counters),
             Effect::Durable(number, group, DurableRequest::InTerm(_, request))
@@ -108,7 +135,7 @@ impl SlotView {
         let moving = layout.moving.into_iter().flat_map(|span| [layout.source(), span.group()]);
         let active = BTreeSet::from_iter(with_slots.into_iter().chain(moving).filter(|group| *group != FIRST_GROUP));
         for (_, since) in self.groups.iter_mut().filter(|(group, _)| !active.contains(group)) {
-            since.get_or_insert(now);
+            self.excused_at = self.excused_at.max(*since.get_or_insert(now));
         }
         for group in active {
             match self.groups.insert(group, None) {
@@ -119,6 +146,25 @@ impl SlotView {
                 Some(_) => {}
             }
         }
+    }
+}
+
+fn receipt_use(request: &DurableRequest) -> Option<ReceiptUse> {
+    match request {
+        DurableRequest::InTerm(_, request) => receipt_use(request),
+        DurableRequest::Write(batch) if batch.receipt.is_some() => {
+            Some(if batch.commands.is_empty() { ReceiptUse::Inquiry } else { ReceiptUse::Write })
+        }
+        _ => None,
+    }
+}
+
+/// Plants a repeat: a forwarded write stores no receipt, so an inquiry reports that it has not run.
+pub(super) fn drop_receipt(request: &mut DurableRequest) {
+    match request {
+        DurableRequest::InTerm(_, request) => drop_receipt(request),
+        DurableRequest::Write(batch) if !batch.commands.is_empty() => batch.receipt = None,
+        _ => {}
     }
 }
 
@@ -172,6 +218,26 @@ impl Simulation {
             member.check_invariants();
         }
         self.scripts.judge(&mut self.counters)
+    }
+
+    /// Returns the result that a member's server gets for a request. A crash rarely falls between the commit of a forwarded
+    /// write and its response. So during the faults, some of them get an unknown outcome, as after a timeout.
+    pub(super) fn tamper_with_result(&mut self, n: usize, number: u64, result: DurableResult) -> DurableResult {
+        let used = self.servers.get_mut(&n).and_then(|thread| thread.slots.take_receipt(number));
+        let DurableResult::Replies(Replies { end, .. }) = &result else { return result };
+        match (used, end) {
+            (Some(_), _) if !self.quiet && self.rng.below(12) == 0 => return DurableResult::Unknown,
+            // The sender's clock is minutes behind, so the inquiry counts as too late.
+            (Some(ReceiptUse::Inquiry), End::Unknown) => {
+                for thread in self.servers.values_mut() {
+                    thread.slots.excused_at = self.now;
+                }
+            }
+            (Some(ReceiptUse::Inquiry), End::TryAgain) => self.counters.hit("forwarded write found not to have run"),
+            (Some(ReceiptUse::Inquiry), _) => self.counters.hit("forwarded write answered from its receipt"),
+            _ => {}
+        }
+        result
     }
 
     pub(super) fn await_slots(&mut self) -> Result<(), String> {

@@ -11,13 +11,14 @@ use triune_txn::global::{Branch, Vote};
 use super::*;
 use crate::model::keyspace::KeyUses;
 use crate::model::partition::{Layout, Step, StepResult};
+use crate::store::durable::Receipt;
 use crate::store::txn::Txn;
 use crate::store::{CacheReply, Op};
 use crate::{Batch, End, ReadyKey, Replies, Watch};
 
 #[test]
 fn messages_have_the_released_bytes() {
-    let samples = [to_leader(), to_clients(), forwarded_requests(), forwarded_results()].concat();
+    let samples = [to_leader(), to_clients(), forwarded_requests(), forwarded_results(), receipts()].concat();
     let lines = String::from_iter(samples.into_iter().map(|bytes| format!("{:x}\n", Bytes::from(bytes))));
     assert!(lines == include_str!("golden.hex"), "the messages are now:\n{lines}");
 }
@@ -135,6 +136,16 @@ fn forwarded_results() -> Vec<Vec<u8>> {
         DurableResult::Rejected("OOM".into()),
     ];
     results.map(|result| encode_to_clients(ToClients::Response(Response::new(1, result)))).into()
+}
+
+fn receipts() -> Vec<Vec<u8>> {
+    let receipt = Some(Box::new(Receipt { key: "key".into(), serial: 2, sent_ms: 3 }));
+    let inquiry = DurableRequest::Write(Batch { receipt, ..Batch::default() });
+    let unknown = DurableResult::Replies(Replies { end: End::Unknown, ..Replies::default() });
+    vec![
+        encode_to_leader(ToLeader::Request(Request::new(1, inquiry))),
+        encode_to_clients(ToClients::Response(Response::new(1, unknown))),
+    ]
 }
 
 fn batch() -> Batch {

@@ -451,7 +451,9 @@ impl Pipeline {
             let rest = window.get(at..).unwrap_or_default();
             let Ok(Some(request)) = parser.parse(rest) else { return };
             let Some(command) = batchable(conn, route, &request) else { return };
-            let is_in_group = locate(map, conn.db, command, &request) == Ok(conn.pending.group);
+            // A command that needs several groups may have a key in this one, so nothing passes it.
+            let Ok(group) = locate(map, conn.db, command, &request) else { return };
+            let is_in_group = group == conn.pending.group;
             has_skipped |= !is_in_group;
             if has_skipped && !(may_skip && is_reorderable(command, &request)) {
                 return;

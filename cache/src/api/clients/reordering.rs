@@ -1,8 +1,8 @@
-//! Lets the pipeline of a cluster client take one round through the log for each group.
+//! Lets a pipeline in the sharded database take one round through the log for each group, on both ports.
 //!
-//! A cluster client sends a member all commands for that member's slots, and those alternate between the groups that it
-//! leads. In their own order, nearly each would need a batch of its own. So a batch also takes the later commands for its
-//! group. Their replies wait in the connection until the commands before them are answered.
+//! The keys of a pipeline alternate between the groups. In their own order, nearly each command would need a batch of its
+//! own. So a batch also takes the later commands for its group. Their replies wait in the connection until the commands
+//! before them are answered.
 //!
 //! ```text
 //! input     a1  b1  a2  c1  b2  a3
@@ -10,9 +10,9 @@
 //! output    a1       │ b1 a2 │ c1 b2 a3
 //! ```
 //! 1. Replies keep the order of the commands.
-//! 2. Commands on one slot run in order. A cluster client cannot expect more, because other slots may be on other nodes.
-//! 3. Only commands on keys pass each other. Nothing passes a script, `MULTI`, `DBSIZE` or the like.
-//! 4. The plain port reorders nothing, because its clients expect one server.
+//! 2. Commands on one slot run in order. Redis Cluster promises no more, because other slots may be on other nodes.
+//! 3. Only commands on keys pass each other. Nothing passes a script, `MULTI`, `SELECT`, `DBSIZE` or the like.
+//! 4. A command is passed only if it runs in another group. So the other databases, which are in one, keep their order.
 
 use std::ops::Range;
 
@@ -20,14 +20,13 @@ use super::connection::Connection;
 use super::progress::EarlyReply;
 use super::route::slot_of;
 use crate::Command;
-use crate::messages::Mode;
 
 // A command is identified by `unread_bytes`: the size of the input from its start on.
 impl Connection {
     /// Whether the commands on keys may run out of order.
     pub(super) fn may_reorder(&self) -> bool {
         // A tracking client would cache a delayed reply although it has got the invalidation of its key.
-        self.client.mode == Mode::Cluster && self.tracker.is_none()
+        self.tracker.is_none()
     }
 
     /// Moves the output from the offset `start` on aside, as the reply to the `command` in the input.

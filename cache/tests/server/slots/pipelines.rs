@@ -48,10 +48,24 @@ fn a_cluster_clients_pipeline_takes_one_entry_in_each_group() {
 }
 
 #[test]
-fn a_plain_clients_pipeline_runs_in_order() {
+fn a_plain_clients_pipeline_takes_one_entry_in_each_group_also_at_a_member_that_leads_none() {
+    let (mut sim, at_leader) = start(1, Mode::Standalone);
+    let elsewhere = sim.connect(1, Mode::Standalone);
+    sim.call(elsewhere, "SELECT 8");
+    let commands = Vec::from_iter((0..100).map(|key| format!("SET key{key} x")));
+    for conn in [at_leader, elsewhere] {
+        assert_eq!(run(&mut sim, conn, &commands), (["+OK"; 100].join(" "), 3));
+    }
+    let (commands, replies) = increments(20);
+    assert_eq!(run(&mut sim, elsewhere, &commands), (replies, 3));
+}
+
+#[test]
+fn no_command_passes_a_select_and_the_other_databases_keep_their_order() {
     let (mut sim, conn) = start(1, Mode::Standalone);
-    let (commands, replies) = increments(4);
-    assert_eq!(run(&mut sim, conn, &commands), (replies, 12));
+    let commands = "INCR a;SELECT 1;SET b 7;RENAME b a;INCR a;INCR b;SELECT 8;INCR a".split(';').map(String::from);
+    // The commands of database 1 are one entry, between two of the group of `a`.
+    assert_eq!(run(&mut sim, conn, &Vec::from_iter(commands)), (":1 +OK +OK +OK :8 :1 +OK :2".into(), 3));
 }
 
 #[test]
@@ -86,7 +100,7 @@ fn errors_and_large_values_keep_their_places() {
 #[test]
 fn each_command_runs_once_and_in_the_order_of_its_key_while_slots_and_leaders_move() {
     for seed in crate::seeds(4) {
-        let (mut sim, conn) = start(seed, Mode::Cluster);
+        let (mut sim, conn) = start(seed, if seed % 2 == 0 { Mode::Cluster } else { Mode::Standalone });
         sim.is_lossy = true;
         let mut counts = [0; 12];
         for _ in 0..12 {

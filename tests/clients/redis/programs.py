@@ -9,6 +9,11 @@ DIRECTORY = Path(__file__).with_name("frameworks")
 IOREDIS = "ioredis@6.1.0"
 
 
+def socket_io_modules():
+    packages = "socket.io@4.8.4", "socket.io-client@4.8.4", "@socket.io/redis-adapter@8.3.0", IOREDIS
+    return install.once("redis-clients/socket.io-4.8.4", lambda it: install.npm(it, *packages))
+
+
 def framework_program(framework, role):
     """Returns the command that runs frameworks/ROLE_FRAMEWORK.*."""
     if framework == "redisson":
@@ -20,9 +25,7 @@ def framework_program(framework, role):
             modules = install.once("redis-clients/bullmq-6.7.6", lambda it: install.npm(it, "bullmq@6.7.6", IOREDIS))
             return install.node_program(modules, source)
         case "socketio":
-            packages = "socket.io@4.8.4", "socket.io-client@4.8.4", "@socket.io/redis-adapter@8.3.0", IOREDIS
-            modules = install.once("redis-clients/socket.io-4.8.4", lambda it: install.npm(it, *packages))
-            return install.node_program(modules, source)
+            return install.node_program(socket_io_modules(), source)
         case "sidekiq":
             install.programs("sidekiq")
             install.run("ruby", "-e", "gem 'sidekiq', '6.4.1'")

@@ -1,77 +1,25 @@
-"""Job queues and locks that depend on Lua scripts, with their default settings.
-
-The failover test runs frameworks/jobs_*. With `produce`, it queues a job for each line of its input and
-prints "queued NAME" or "failed NAME". With `work`, it appends the name of each job to the file $DONE.
-"""
+"""Job queues and locks that depend on Lua scripts, with their default settings."""
 
 import os
 import subprocess
-import threading
 from pathlib import Path
 
 import pytest
 from django.core.cache.backends.redis import RedisCache
 
+from clients.redis.jobs import Round
 from clients.redis.programs import framework_program
 from support import HOST
-from support.cluster import FAULT_SECONDS, FIRST_DATA_GROUP, DevCluster, background
+from support.cluster import FAULT_SECONDS, FIRST_DATA_GROUP, DevCluster
 
 pytestmark = pytest.mark.long
 
-BACKLOG = 100
 # The fault, then the members of the producer and of the worker, counted from the leader.
 ROUNDS = [("kill", 0, 1), ("pause", 0, 1), ("pause", 1, 0)]
 
 
-class Round:
-    def __init__(self, cluster, program, name, producer_at, worker_at, path=""):
-        self.program, self.path = program, path
-        self.cluster, self.name, self.sent, self.ended = cluster, name, 0, threading.Event()
-        self.done_file = cluster.directory / f"{name}.done"
-        self.done_file.touch()
-        self.producer = self.start("produce", producer_at)
-        for _ in range(BACKLOG):
-            self.send()
-        cluster.until("the backlog is queued", lambda: len(self.outcomes("queued")) == BACKLOG)
-        self.start("work", worker_at)
-        cluster.until("the worker runs", self.done)
-        self.sender = background(self.send_steadily)
-
-    def start(self, role, member):
-        url = f"redis://{self.cluster.addresses('redis')[member % 3]}{self.path}"
-        env = {"REDIS_URL": url, "DONE": self.done_file}
-        return self.cluster.spawn(f"{self.name}-{role}", [*self.program, role], env=os.environ | env)
-
-    def send(self):
-        self.sent += 1
-        self.producer.stdin.write(f"{self.name}-{self.sent}\n".encode())
-
-    def send_steadily(self):
-        while not self.ended.wait(0.1):
-            self.send()
-
-    def outcomes(self, kind):
-        text = (self.cluster.directory / f"{self.name}-produce.out").read_text()
-        return {line.split()[1] for line in text.split("\n")[:-1] if line.startswith(kind)}
-
-    def done(self):
-        return self.done_file.read_text().split()
-
-    def finish(self):
-        self.ended.set()
-        self.sender.join()
-        self.cluster.until("the producer ends", lambda: len(self.outcomes(("queued", "failed"))) == self.sent)
-        queued = self.outcomes("queued")
-        # The time limit applies to each job, because a busy machine can take minutes for all of them.
-        while missing := queued - set(self.done()):
-            self.cluster.until(f"one of {len(missing)} remaining jobs runs", lambda: missing & set(self.done()))
-        # Their children end with them only after SIGTERM.
-        for role in "produce", "work":
-            process = self.cluster.processes.pop(f"{self.name}-{role}")
-            process.terminate()
-            process.wait()
-        repeated = len(self.done()) - len(set(self.done()))
-        return f"all {len(queued)} jobs ran, {repeated} of them twice; {self.sent - len(queued)} could not be queued"
+def url(cluster, member, path=""):
+    return f"redis://{cluster.addresses('redis')[member % 3]}{path}"
 
 
 @pytest.mark.parametrize("framework", ["bullmq", "celery", "huey", "sidekiq", "redisson"])
@@ -92,7 +40,7 @@ def test_jobs_in_another_database_outlast_a_spread(cluster, framework):
     program = framework_program(framework, "jobs")
     cluster.flags += ["--listeners=redis,admin"]
     cluster.start_all(data_groups=3)
-    jobs = Round(cluster, program, "spread", 0, 1, path="/1")
+    jobs = Round(cluster, program, "spread", url(cluster, 0, "/1"), url(cluster, 1, "/1"))
     cluster.admin("slots", "spread", "--database=0")
     # There is only one worker, so it must have survived if the jobs after the spread run.
     jobs.ended.set()
@@ -107,7 +55,7 @@ def test_jobs_in_another_database_outlast_a_spread(cluster, framework):
 def test_celery_in_the_database_stops_a_spread(cluster):
     cluster.flags += ["--listeners=redis,admin"]
     cluster.start_all()
-    jobs = Round(cluster, framework_program("celery", "jobs"), "celery", 0, 1)
+    jobs = Round(cluster, framework_program("celery", "jobs"), "celery", url(cluster, 0), url(cluster, 1))
     cluster.until("the plan has it", lambda: "brpop" in cluster.admin("slots", "spread", "--database=0", "--dry-run"))
     spread = [cluster.binary, "slots", "spread", "--database=0", f"--endpoints={cluster.addresses('admin')[0]}"]
     assert "--force" in subprocess.run(spread, stderr=subprocess.PIPE, text=True).stderr
@@ -145,7 +93,7 @@ def test_no_job_is_lost_in_failover(cluster, framework, data_groups):
     cluster.spread_slots()
     for number, (fault, producer, worker) in enumerate(ROUNDS):
         leader = cluster.leader(FIRST_DATA_GROUP if data_groups else 0)
-        jobs = Round(cluster, program, f"round{number}", leader + producer, leader + worker)
+        jobs = Round(cluster, program, f"round{number}", url(cluster, leader + producer), url(cluster, leader + worker))
         waiting = len(jobs.outcomes("queued")) - len(jobs.done())
         cluster.inject(fault, [leader], FAULT_SECONDS[1])
         cluster.await_ready()

@@ -23,9 +23,9 @@ use super::keys::{self, KEYS};
 use super::layers::Layers;
 use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::memory;
+use super::normal_form::normal_form;
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
-use super::shared::normal_form;
 use super::sources::{self, SourceHistory, SourceUrls};
 use crate::stores;
 

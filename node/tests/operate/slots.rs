@@ -241,7 +241,8 @@ fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, valu
 /// Returns the row, after it has checked that the cache keys agree with it.
 fn value_everywhere(cluster: &Cluster, member: usize) -> String {
     let cached = until("the keys are free", || {
-        Some(call(cluster, member, "SELECT 1;GET a;SELECT 0;GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
+        Some(call(cluster, member, "SELECT 1;GET a;SELECT 0;GET a;GET b;GET c"))
+            .filter(|replies| !replies.contains("-LOADING"))
     });
     let row = runtime().block_on(async { get(&channel(&cluster.endpoints()[member]), "row", false).await });
     let row = String::from_utf8(row.unwrap().unwrap()).unwrap();

@@ -32,7 +32,7 @@ pub const OF_SLOTS: [&str; 8] = [
     "forwarded call not run",
     "handover with requests in flight",
     "forwarded write answered from its receipt",
-    "forwarded write found not to have run",
+    "inquiry found no write",
     CLOSED_IN_DOUBT,
 ];
 
@@ -229,11 +229,12 @@ impl Simulation {
             (Some(_), _) if !self.quiet && self.rng.below(12) == 0 => return DurableResult::Unknown,
             // The sender's clock is minutes behind, so the inquiry counts as too late.
             (Some(ReceiptUse::Inquiry), End::Unknown) => {
+                self.counters.hit("forwarded write without stored replies");
                 for thread in self.servers.values_mut() {
                     thread.slots.excused_at = self.now;
                 }
             }
-            (Some(ReceiptUse::Inquiry), End::TryAgain) => self.counters.hit("forwarded write found not to have run"),
+            (Some(ReceiptUse::Inquiry), End::TryAgain) => self.counters.hit("inquiry found no write"),
             (Some(ReceiptUse::Inquiry), _) => self.counters.hit("forwarded write answered from its receipt"),
             _ => {}
         }

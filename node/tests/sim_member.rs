@@ -155,6 +155,7 @@ fn placed_slots_keep_every_invariant() {
     if seeds >= 1_000 {
         summary.counters.require(&world::OF_SLOTS).unwrap();
         summary.counters.require(&world::OF_SLOT_WORKLOAD).unwrap();
+        summary.counters.require(&world::OF_MEMORY).unwrap();
         summary.counters.require(&world::OF_SIGNALS).unwrap();
         summary.counters.require(&world::OF_ROUNDS).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();

@@ -39,10 +39,6 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
         }
         Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
         Output::Leader { group, leader, epoch } => (Some(Input::Gossip(group, leader, epoch)), Some(output)),
-        Output::Placement(ref table) => {
-            let hosts = table.rows.iter().map(|(group, row)| (*group, row.target().collect())).collect();
-            (Some(Input::Hosts(hosts)), Some(output))
-        }
         Output::Following { group: FIRST_GROUP, is_following } => (Some(Input::Following(is_following)), Some(output)),
         Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
         Output::Responsive(ref peers) => (Some(Input::Responsive(peers.clone())), Some(output)),
@@ -60,7 +56,7 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
 
 /// Returns the request for [`Effect::Eviction`](crate::api::server::Effect::Eviction), with the server's current settings.
 pub fn eviction(group: GroupId, server: &Server) -> Request {
-    let input = cache::Input::Eviction { policy: server.policy(), bytes_max: server.assigned_bytes_max(group) };
+    let input = cache::Input::Eviction { policy: server.policy(), bytes_max: server.assigned_maxmemory() };
     Request::Store { group, input: stores::Input::new::<CacheStore>(input) }
 }
 

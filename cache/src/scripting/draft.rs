@@ -257,6 +257,12 @@ impl Draft {
         self.work > self.work_max / 16
     }
 
+    /// The limit on [`Self::used_bytes`] for a request with this `maxmemory`. 0 means no limit. The scripts of a
+    /// transaction across stores have none, because its commit is checked.
+    pub(crate) fn bytes_max(&self, maxmemory: u64) -> u64 {
+        self.loan.group_bytes_max().filter(|_| maxmemory > 0).unwrap_or(maxmemory)
+    }
+
     /// The memory that counts against the limit after the commands so far.
     pub(crate) const fn used_bytes(&self) -> u64 {
         self.used_bytes.saturating_sub(self.headroom)

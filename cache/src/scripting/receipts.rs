@@ -78,7 +78,7 @@ impl Receipts {
     }
 
     /// Whether a connection that has no receipt yet may get one. Scripts that delete run even above the limit.
-    /// `bytes_max` is the group's memory limit, or 0 for no limit.
+    /// `bytes_max` is `maxmemory`, or 0 for no limit.
     pub(super) fn has_capacity(&self, draft: &Draft, bytes_max: u64) -> bool {
         self.fits(draft, 0, bytes_max) || self.total_bytes(draft) < replies_bytes_max(bytes_max) + RESERVE_BYTES
     }
@@ -92,7 +92,8 @@ impl Receipts {
         if bytes <= SHORT_REPLY_BYTES || has_capacity { reply.clone() } else { Reply::with_status(Status::Unknown) }
     }
 
-    const fn fits(&self, draft: &Draft, bytes: u64, bytes_max: u64) -> bool {
+    fn fits(&self, draft: &Draft, bytes: u64, maxmemory: u64) -> bool {
+        let bytes_max = draft.bytes_max(maxmemory);
         bytes_max == 0 || self.used_bytes(draft) + bytes <= bytes_max
     }
 

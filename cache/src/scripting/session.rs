@@ -183,7 +183,7 @@ impl<'a> Session<'a> {
     }
 
     fn exceeds_limit_by(&self, margin: u64) -> bool {
-        let bytes_max = self.batch.bytes_max;
+        let bytes_max = self.workspace.draft().bytes_max(self.batch.bytes_max);
         bytes_max != 0 && self.workspace.used_bytes() > bytes_max.saturating_add(margin)
     }
 

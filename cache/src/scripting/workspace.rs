@@ -146,7 +146,7 @@ impl Workspace {
         self.receipts.has_capacity(self.draft(), bytes_max)
     }
 
-    /// Replaces the connection's receipt, which was `old`. `bytes_max` is the group's memory limit, or 0 for no limit.
+    /// Replaces the connection's receipt, which was `old`. `bytes_max` is `maxmemory`, or 0 for no limit.
     pub(super) fn store_receipt(&mut self, context: &Context, old: Option<&Receipt>, reply: &Reply, bytes_max: u64) {
         let kept = self.receipts.reply_to_keep(self.draft(), reply, bytes_max);
         self.receipts.replace(context, old, kept);

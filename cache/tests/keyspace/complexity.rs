@@ -219,7 +219,7 @@ impl Database {
     /// Tries a command on the lent keyspace, undoes it, and applies its commit.
     fn call_from_script(&mut self, call: Call<'_>) -> Vec<u8> {
         let mut reply = Vec::new();
-        let mut draft = Draft::new(&self.state.lend(1), call.now_ms, self.stamp.seed, 0).unwrap();
+        let mut draft = Draft::new(&self.state.lend(1, None), call.now_ms, self.stamp.seed, 0).unwrap();
         let mut out = Writer::new(&mut reply, Protocol::Resp2);
         draft.execute(Call { in_multi: true, ..call }, CallOrigin::Script, &mut out).unwrap();
         self.apply(draft.finish(&Batch::default()));

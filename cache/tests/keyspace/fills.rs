@@ -65,7 +65,7 @@ impl Replicas {
 
     /// Runs commands as a script does. Returns the last reply, and the commit.
     pub(crate) fn speculate(&mut self, commands: &str) -> (String, Batch) {
-        let mut draft = loans::draft(&self.own.state.lend(1));
+        let mut draft = loans::draft(&self.own.state.lend(1, None));
         let mut reply = String::new();
         for command in commands.split(';') {
             reply = loans::run(&mut draft, command).unwrap();

@@ -65,7 +65,7 @@ fn long_strings_survive_restarts_and_undone_scripts_and_leave_no_rows_behind() {
                 0 => busy.restart(),
                 1 | 2 => drop(busy.flush()),
                 3 => {
-                    let mut draft = Draft::new(&busy.state.lend(1), STAMP.now_ms, 1, 0).unwrap();
+                    let mut draft = Draft::new(&busy.state.lend(1, None), STAMP.now_ms, 1, 0).unwrap();
                     for _ in 0..4 {
                         loans::run(&mut draft, &command(&mut rng)).unwrap();
                     }

@@ -43,7 +43,8 @@ fn a_replica_that_lends_its_keyspace_equals_one_that_does_not() {
                 "seed {seed}, step {step}: {batch:?}"
             );
 
-            let mut draft = Draft::new(&lender.state.lend(1), stamp.now_ms + (1 << rng.below(20)), step, 0).unwrap();
+            let mut draft =
+                Draft::new(&lender.state.lend(1, None), stamp.now_ms + (1 << rng.below(20)), step, 0).unwrap();
             for _ in 0..rng.below(60) {
                 call(&mut draft, &grammar.command()).unwrap();
             }
@@ -83,7 +84,7 @@ fn a_part_of_a_long_string_is_restored() {
     let mut replica = Replica::default();
     replica.run("SETRANGE s 9000 end");
     let before = contents(&mut replica);
-    let mut draft = draft(&replica.state.lend(1));
+    let mut draft = draft(&replica.state.lend(1, None));
     for command in ["SETRANGE s 9001 longer", "SETBIT s 7 1", "APPEND s x", "SETRANGE s 20000 far", "EXPIRE s 9"] {
         run(&mut draft, command).unwrap();
     }
@@ -98,7 +99,7 @@ fn a_small_change_to_a_large_key_costs_little() {
     let members: String = (0..20_000).map(|n| format!(" {n} m{n}")).collect::<Vec<_>>().concat();
     let words: Vec<_> = format!("ZADD z{members}").split(' ').map(str::to_owned).collect();
     replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
-    let mut writer = draft(&replica.state.lend(1));
+    let mut writer = draft(&replica.state.lend(1, None));
     assert_eq!(run(&mut writer, "ZPOPMIN z").unwrap(), "*2 $2 m0 $1 0");
     assert_eq!(run(&mut writer, "DBSIZE").unwrap(), ":1");
     let commit = writer.finish(&Batch::default());
@@ -111,7 +112,7 @@ fn an_entry_recalls_the_loan_and_fails_the_commit_only_if_it_changes_what_was_re
     for (entry, end, value) in [("SET other 1", End::Complete, "$1 2"), ("SET k 7", End::WatchFailed, "$1 7")] {
         let mut replica = Replica::default();
         replica.run("SET k 1");
-        let mut draft = draft(&replica.state.lend(1));
+        let mut draft = draft(&replica.state.lend(1, None));
         assert_eq!(run(&mut draft, "INCR k").unwrap(), ":2");
         assert_eq!(replica.run(&format!("GET k; {entry}")), "$1 1 +OK");
         assert!(matches!(run(&mut draft, "GET k"), Err(Interruption::Recalled)));
@@ -127,7 +128,7 @@ fn a_commit_with_too_many_keys_to_list_still_fails_if_one_has_changed() {
     {
         let mut replica = Replica::default();
         replica.run("SET last 1");
-        let mut draft = draft(&replica.state.lend(1));
+        let mut draft = draft(&replica.state.lend(1, None));
         run(&mut draft, "GET first").unwrap();
         for number in 0..200 {
             run(&mut draft, &format!("EXISTS {number:010000}")).unwrap();

@@ -34,7 +34,7 @@ impl Log {
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
                 (self.replica.read(&batch, stamp.now_ms, &mut { Budget::UNLIMITED }), batch)
             }
-            DurableRequest::AcquireLoan(_) => return DurableResult::Loan(self.replica.lend(1)),
+            DurableRequest::AcquireLoan(_) => return DurableResult::Loan(self.replica.lend(1, None)),
             DurableRequest::Catalog { known, .. } => {
                 let (version, encoded) = self.replica.catalog(known);
                 return DurableResult::Catalog(version, encoded);

@@ -102,7 +102,7 @@ impl ScriptHost for Host {
         match request {
             // The leader's registration.
             DurableRequest::InTerm(..) => DurableResult::Step(StepResult::LeaderNumber(1)),
-            DurableRequest::AcquireLoan(_) => DurableResult::Loan(Durable::default().lend(1)),
+            DurableRequest::AcquireLoan(_) => DurableResult::Loan(Durable::default().lend(1, None)),
             DurableRequest::Catalog { .. } => DurableResult::Catalog(0, Some(Default::default())),
             DurableRequest::Read(batch) => {
                 DurableResult::Replies(Durable::default().read(&batch, 0, &mut { Budget::UNLIMITED }).unwrap())

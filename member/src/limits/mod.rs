@@ -8,8 +8,10 @@
 //! 2. A replicated limit that was never logged has its default. So that default is part of the log's format.
 //! 3. The other limits are local to a member.
 //!
-//! The fixed size limits of a write derive from [`REQUEST_BYTES_CEILING`]. [`memory`] has the budget for memory.
+//! The fixed size limits of a write derive from [`REQUEST_BYTES_CEILING`]. [`memory`] has the budget for memory, and
+//! [`footprint`] the limit that a store's replicas share.
 
+pub mod footprint;
 pub mod memory;
 mod sizes;
 

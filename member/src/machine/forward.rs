@@ -385,6 +385,8 @@ mod tests {
                 spare_memory_bytes: None,
                 blocked_groups: Vec::new(),
                 digests: vec![DigestSample { group: 1, replica: 2, epoch: 3, index: 4, digest: 5 }],
+                footprints: Vec::new(),
+                footprint_limit: None,
             }),
             Forward::Version(ClusterVersion(30)),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),

@@ -342,6 +342,11 @@ impl Member {
         self.state.first().stores.get()
     }
 
+    /// Returns the memory that the stores of all groups report.
+    pub fn memory_bytes(&self) -> u64 {
+        self.state.groups.values().map(|group| group.stores.memory_bytes()).sum()
+    }
+
     /// Returns the member table, by ordinal.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
         self.state.system().tables.members.values()

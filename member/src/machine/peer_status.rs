@@ -4,6 +4,7 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::api::{Condition, DiskLevel, MemoryLevel, ReplicaProgress};
 use crate::format::time::{Report, Time};
+use crate::limits::footprint::{Footprint, FootprintLimit};
 
 /// A member's report to one peer. Each replaces the previous one, so a lost one needs no retransmission.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -39,6 +40,22 @@ pub(crate) struct PeerStatus {
     /// For groups in which the sender votes and the receiver has a replica. An unchanged one is sent once a second.
     #[prost(message, repeated, tag = "11")]
     pub(crate) digests: Vec<DigestSample>,
+    /// For the groups that the sender leads, in a cluster with data groups. See `replicator/footprints.rs`.
+    #[prost(message, repeated, tag = "12")]
+    pub(crate) footprints: Vec<GroupFootprint>,
+    #[prost(message, optional, tag = "13")]
+    pub(crate) footprint_limit: Option<FootprintLimit>,
+}
+
+/// A group's footprint, according to the leader of the term `epoch`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct GroupFootprint {
+    #[prost(uint32, tag = "1")]
+    pub(crate) group: u32,
+    #[prost(uint64, tag = "2")]
+    pub(crate) epoch: u64,
+    #[prost(message, required, tag = "3")]
+    pub(crate) footprint: Footprint,
 }
 
 /// A replica's digest after one entry. See `replicator/digests.rs`.

@@ -23,7 +23,7 @@ use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
 use super::data_log::Owner;
 use super::forward::{self, CutFrame, Forward, LeaderGossip, Rejection};
-use super::peer_status::PeerStatus;
+use super::peer_status::{GroupFootprint, PeerStatus};
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, ResourcePressure, Status,
     StoreFile, Timeline, WaitPolicy,
@@ -32,6 +32,7 @@ use crate::format::command::Command;
 use crate::format::cut::Fence;
 use crate::format::time::{Report, Time};
 use crate::ids::{CommandId, Ticket};
+use crate::limits::footprint::{Allowance, FootprintLimit, Ledger};
 use crate::limits::memory::MemoryUse;
 use crate::placement::{Placement, Stripe, Transferred};
 use crate::store::list::StoredState;
@@ -129,6 +130,9 @@ pub(super) enum ToReplicator {
     DiskFull(bool),
     /// The host has measured the memory of the process.
     Memory(MemoryUse),
+    /// The footprint of a group that this member leads has changed. `None` if its term has ended.
+    Footprint(GroupId, Option<GroupFootprint>),
+    FootprintLimit(FootprintLimit),
     PeerStatus(NodeId, PeerStatus),
     /// The groups in which this member has yet to catch up after its start.
     CatchingUp(BTreeSet<GroupId>),
@@ -321,6 +325,8 @@ pub(super) enum ToGroup {
     Role(RoleState),
     /// This member has stopped following the log, or follows it again.
     Following(bool),
+    /// The memory that the group may take has changed.
+    Allowance(Allowance),
     /// Committed entries, in order, with the times of their sync and their commit.
     Apply(Vec<Entry>, Timeline),
     /// Serve `reads` once `index` is applied.
@@ -397,6 +403,8 @@ pub(super) enum ToFrontend {
     SpareBytes(NodeId, u64),
     /// The memory that a member can take before it is short.
     SpareMemory(NodeId, u64),
+    /// The footprints of all groups and the limits of all members.
+    Footprints(Ledger),
     /// The other members, as this one sees them as the leader of group 0. It is sent several times a second.
     Followers(BTreeMap<NodeId, Follower>),
     /// Gossip about a data group, from the member that claims to lead it.

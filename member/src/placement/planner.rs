@@ -13,7 +13,8 @@
 //! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
 //! zone the majority.
 //!
-//! A group goes only to a member that has both the disk space and the memory for a replica.
+//! A group goes only to a member that has both the disk space and the memory for a replica. Its data must also fit the
+//! member's [limit on footprints](crate::limits::footprint), unless eviction can make space for it.
 //!
 //! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes.
 
@@ -36,6 +37,8 @@ pub(crate) struct Host {
     pub(crate) spare_bytes: u64,
     /// The memory that groups may take.
     pub(crate) spare_memory_bytes: u64,
+    /// What the [`Group::pinned_bytes`] of further groups may take.
+    pub(crate) spare_footprint_bytes: u64,
     /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
     pub(crate) is_healthy: bool,
     /// Whether the member is absent, but not yet for the whole `replace_after`. It may only be restarting.
@@ -51,6 +54,7 @@ impl Host {
             state: HostState::Up,
             spare_bytes: u64::MAX,
             spare_memory_bytes: u64::MAX,
+            spare_footprint_bytes: u64::MAX,
             is_healthy: true,
             is_awaited: false,
         }
@@ -105,6 +109,8 @@ pub(crate) struct Group {
     pub(crate) bytes: u64,
     /// The memory that a new replica needs.
     pub(crate) memory_bytes: u64,
+    /// The part of its footprint that cannot be evicted.
+    pub(crate) pinned_bytes: u64,
 }
 
 /// A placement that is being improved.
@@ -132,18 +138,25 @@ struct Load<'a> {
     groups: BTreeSet<usize>,
     spare_bytes: u64,
     spare_memory_bytes: u64,
+    spare_footprint_bytes: u64,
 }
 
 impl Load<'_> {
     /// Whether the disk and the memory suffice for this many replicas of `group`.
     const fn has_space_for(&self, group: &Group, replicas: u64) -> bool {
-        self.spare_bytes / replicas >= group.bytes && self.spare_memory_bytes / replicas >= group.memory_bytes
+        self.spare_bytes / replicas >= group.bytes && self.has_memory_for(group, replicas)
+    }
+
+    const fn has_memory_for(&self, group: &Group, replicas: u64) -> bool {
+        self.spare_memory_bytes / replicas >= group.memory_bytes
+            && self.spare_footprint_bytes / replicas >= group.pinned_bytes
     }
 
     /// Sets aside what a replica of `group` will take.
     const fn reserve(&mut self, group: &Group) {
         self.spare_bytes = self.spare_bytes.saturating_sub(group.bytes);
         self.spare_memory_bytes = self.spare_memory_bytes.saturating_sub(group.memory_bytes);
+        self.spare_footprint_bytes = self.spare_footprint_bytes.saturating_sub(group.pinned_bytes);
     }
 }
 
@@ -172,8 +185,15 @@ impl<'a> Plan<'a> {
                 Some(zone) => *zones.entry(zone).or_insert(at),
                 None => at,
             };
-            let Host { spare_bytes, spare_memory_bytes, .. } = *host;
-            loads.push(Load { host, zone, groups: BTreeSet::new(), spare_bytes, spare_memory_bytes });
+            let Host { spare_bytes, spare_memory_bytes, spare_footprint_bytes, .. } = *host;
+            loads.push(Load {
+                host,
+                zone,
+                groups: BTreeSet::new(),
+                spare_bytes,
+                spare_memory_bytes,
+                spare_footprint_bytes,
+            });
         }
         let position_of = loads.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
         let targets = groups.iter().map(|group| group.target.clone()).collect();
@@ -238,7 +258,7 @@ impl<'a> Plan<'a> {
     pub(crate) fn lacks_memory_for(&self, group: &Group) -> bool {
         let others = self.hosts.iter().filter(|load| !group.target.contains(&load.host.disk));
         let mut able = others.filter(|load| load.host.state == HostState::Up && load.spare_bytes >= group.bytes);
-        able.any(|load| load.spare_memory_bytes < group.memory_bytes)
+        able.any(|load| !load.has_memory_for(group, 1))
     }
 
     fn differing(&self) -> impl Iterator<Item = usize> {

@@ -232,6 +232,19 @@ fn a_member_gets_only_the_groups_that_fit_into_its_memory() {
 }
 
 #[test]
+fn a_member_gets_only_the_groups_whose_pinned_data_fits_its_limit() {
+    let groups = Vec::from_iter(in_memory().into_iter().map(|group| Group { pinned_bytes: 40, ..group }));
+    let mut hosts = hosts(4, 0);
+    hosts[0].state = HostState::Dead;
+    for (spare_footprint_bytes, moves) in [(39, 0), (79, 1), (80, 2)] {
+        hosts[3].spare_footprint_bytes = spare_footprint_bytes;
+        let plan = Plan::new(&hosts, &groups, 3);
+        assert_eq!(plan.changes().count(), moves);
+        assert!(moves == 2 || plan.lacks_memory_for(&groups[1]));
+    }
+}
+
+#[test]
 fn a_group_passes_over_a_member_without_memory_for_one_that_has_it() {
     let mut groups = in_memory();
     let mut hosts = hosts(5, 0);

@@ -19,6 +19,7 @@ use crate::format::command::{Body, CommandError, Payload};
 use crate::format::rewind::{Jump, Rewound};
 use crate::format::time::Time;
 use crate::ids::{CommandId, Ticket};
+use crate::limits::footprint::Allowance;
 use crate::value::Message;
 use crate::version::ClusterVersion;
 
@@ -246,6 +247,8 @@ pub enum Notice {
     /// This member could not serve requests for this long, because of large entries, a pause, its disk or an
     /// unresponsive majority. The time must not count against any client.
     Stalled(Nanos),
+    /// The [footprint](super::Resources::footprint) that the group may have has changed. It differs between members.
+    Allowance(Allowance),
     /// The member is [read-only](crate::host::Host::is_read_only), so log time is frozen. It follows `new`.
     ReadOnly,
     /// The member shuts down or was removed. Streams must close.

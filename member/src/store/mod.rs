@@ -48,6 +48,7 @@ pub use crate::format::rewind::{Jump, Rewound};
 use crate::ids::CommandId;
 pub use crate::ids::Ticket;
 use crate::limits::LimitValues;
+use crate::limits::footprint::{Footprint, FootprintLimit};
 use crate::placement::Stripe;
 pub use crate::random::Rng;
 use crate::users::Account;
@@ -109,6 +110,8 @@ pub struct Capabilities<E: Engine> {
     quota_bytes: fn(&E) -> u64,
     stored_bytes: fn(&E) -> u64,
     memory_bytes: fn(&E) -> u64,
+    footprint: fn(&E) -> Option<Footprint>,
+    footprint_limit: fn(&E) -> Option<FootprintLimit>,
     is_full: fn(&mut dyn Iterator<Item = &Stores>) -> bool,
 
     report: fn(&E, &mut Status),
@@ -167,6 +170,8 @@ impl<E: Engine> Capabilities<E> {
         quota_bytes: |_| 0,
         stored_bytes: |_| 0,
         memory_bytes: |_| 0,
+        footprint: |_| None,
+        footprint_limit: |_| None,
         is_full: |_| false,
 
         report: |_, _| {},
@@ -269,6 +274,8 @@ impl<E: Engine> Capabilities<E> {
             quota_bytes: E::quota_bytes,
             stored_bytes: E::stored_bytes,
             memory_bytes: E::memory_bytes,
+            footprint: E::footprint,
+            footprint_limit: E::footprint_limit,
             is_full: |groups| E::is_full(groups.filter_map(Stores::get)),
             ..self
         }

@@ -15,6 +15,7 @@ use super::status::Status;
 use crate::error::{AuthError, RequestError, StateError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::limits::footprint::{Footprint, FootprintLimit};
 use crate::placement::Stripe;
 use crate::random::Rng;
 use crate::users::Account;
@@ -152,6 +153,16 @@ pub trait Resources: Engine {
     /// entries, so it must be quick.
     fn memory_bytes(&self) -> u64 {
         0
+    }
+    /// What this group counts against the [limit that a member's replicas share](crate::limits::footprint), or `None` if
+    /// it has never had data. In a cluster with data groups, it is called at the leader after each turn of the group. The
+    /// store gets [`Notice::Allowance`] in return. At most one store of a member has footprints.
+    fn footprint(&self) -> Option<Footprint> {
+        None
+    }
+    /// This member's limit on the sum of the footprints. It is called in group 0, also at a follower.
+    fn footprint_limit(&self) -> Option<FootprintLimit> {
+        None
     }
     /// Whether the stores of all groups on this member together have used up their [`Space::Spare`](super::Space::Spare).
     /// It runs in every turn of a busy member.

@@ -205,16 +205,19 @@ fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
 }
 
 #[test]
-fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
+fn a_transaction_across_stores_is_rejected_while_another_group_fills_the_member() {
     let (cluster, _) = one_member(&["--maxmemory", "3000000"]);
-    cluster.add_data_groups(3);
-    assert_eq!(call(&cluster, 0, "SETRANGE b 2000000 x"), ":2000001");
-    cluster.spread_slots();
+    cluster.divide_slots_among_three_groups();
+    assert_eq!(call(&cluster, 0, "SET b 1;SET c 1;SETRANGE a 3000000 x"), "+OK +OK :3000001");
     let put = || {
-        let put = PutRequest { key: ".triune/cache/0/{b}1".into(), ..PutRequest::default() };
+        let put = PutRequest { key: ".triune/cache/0/{c}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
     };
-    assert!(until("the slots have spread", || put().err()).message().contains("OOM"));
+    assert!(until("the member is full", || put().err()).message().contains("OOM"));
+    let script = "EVAL \"return redis.call('set', KEYS[1], 1)\" 1 c";
+    for write in ["SET b 1", "SET c 1", script] {
+        assert!(call(&cluster, 0, write).starts_with("-OOM"), "{write}");
+    }
     assert_eq!(call(&cluster, 0, "CONFIG SET maxmemory 9000000"), "+OK");
     until("the new limit applies", || put().ok());
 }

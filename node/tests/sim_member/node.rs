@@ -253,8 +253,12 @@ impl Node {
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
             list.cache.turn_budget = triune_cache::internal::Budget(4_000);
         }
+        if boot % 4 > 0 {
+            // No client reaches it, but each leader logs other bounds.
+            list.cache.maxmemory = (1 << 30) + boot;
+        }
         if boot.is_multiple_of(3) {
-            // Without a memory limit nothing is evicted, but the followers of this member report their reads.
+            // Nothing is evicted below the limit, but the followers of this member report their reads.
             list.cache.policy = "allkeys-lfu".parse().unwrap();
         }
         // The stores of a data group get their settings from the list that reads their rows.

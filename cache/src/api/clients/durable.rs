@@ -19,7 +19,7 @@ impl Clients {
         let has_blocked = conn.pending.has_blocked();
         let batch = Batch { stream_node_entries, has_blocked, ..batch };
         let request = if writes {
-            DurableRequest::Write(Batch { bytes_max: self.router.bytes_max(conn.pending.group), ..batch })
+            DurableRequest::Write(Batch { bytes_max: self.router.settings.maxmemory, ..batch })
         } else {
             DurableRequest::Read(batch)
         };

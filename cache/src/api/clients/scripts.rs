@@ -118,7 +118,7 @@ impl Clients {
             ..Context::default()
         };
 
-        let batch = Batch { bytes_max: self.router.bytes_max(group), ..batch };
+        let batch = Batch { bytes_max: self.router.settings.maxmemory, ..batch };
         let context = Some(Box::new(context));
         let job = Job {
             call,

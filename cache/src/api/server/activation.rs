@@ -50,10 +50,10 @@ impl Server {
         }
     }
 
-    /// Divides the memory again, and passes the result on to the coordinators of transactions.
-    pub(super) fn publish_routing(&mut self) {
+    /// Passes the layout on to the coordinators of transactions.
+    fn publish_routing(&mut self) {
         let router = &mut self.clients.router;
-        router.routing = Routing::new(router.layout.clone(), &router.hosts);
+        router.routing = Routing { layout: router.layout.clone() };
         router.effects.push(Effect::Routing);
     }
 

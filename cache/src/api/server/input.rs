@@ -1,7 +1,5 @@
 //! The inputs of a [`Server`](crate::api::server::Server). The shell passes each to `Server::step`.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use triune_member::Stages;
 use triune_transport::{GroupId, NodeId};
@@ -21,8 +19,6 @@ pub enum Input {
     Leader(GroupId, Option<NodeId>, u64),
     /// A data group's leader on another member and its term, according to gossip. `None` if the last report has expired.
     Gossip(GroupId, Option<NodeId>, u64),
-    /// The members that have, or are to have, the replicas of each data group.
-    Hosts(BTreeMap<GroupId, Vec<NodeId>>),
     /// This member has stopped following the log of group 0, or follows it again.
     Following(bool),
     /// This member leads the group in this term, as an earlier `Leader` has said, and has now applied all entries of

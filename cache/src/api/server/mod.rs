@@ -23,7 +23,7 @@ mod routing;
 
 use std::collections::BTreeMap;
 
-use triune_transport::{GroupId, Nanos};
+use triune_transport::Nanos;
 
 pub use self::input::Input;
 use crate::api::clients::Clients;
@@ -126,10 +126,6 @@ impl Server {
         match input {
             Input::Leader(group, leader, epoch) => self.on_role(group, leader, epoch),
             Input::Gossip(group, leader, epoch) => self.on_gossip(group, leader, epoch),
-            Input::Hosts(hosts) => {
-                router.hosts = hosts;
-                self.publish_routing();
-            }
             Input::Following(is_following) => {
                 router.by_group[FIRST_GROUP].is_log_interrupted = !is_following;
                 self.clients.check_following();
@@ -249,9 +245,9 @@ impl Server {
         self.clients.router.settings.policy
     }
 
-    /// Returns the group's part of `maxmemory`, if `CONFIG SET` has set that. Otherwise it can differ between members.
-    pub(crate) fn assigned_bytes_max(&self, group: GroupId) -> Option<u64> {
-        self.clients.has_assigned_maxmemory().then(|| self.clients.router.bytes_max(group))
+    /// Returns `maxmemory`, if `CONFIG SET` has set that. Otherwise it can differ between members.
+    pub(crate) fn assigned_maxmemory(&self) -> Option<u64> {
+        self.clients.has_assigned_maxmemory().then(|| self.maxmemory())
     }
 
     /// Returns the memory of the buffers.

@@ -197,10 +197,12 @@ impl CacheService {
         let counters = self.stats().counters;
         let cluster_database = self.shared.cluster_database;
         let sharded_database = self.sharded_database();
+        let report: crate::store::Report = status.reports.get();
         Survey {
             cluster_database,
             sharded_database,
             unsharded: status.reports.get::<DatabaseSizes>().without(sharded_database.unwrap_or(cluster_database)),
+            evictable_bytes: report.used_bytes.saturating_sub(report.pinned_bytes),
             replicas: status.reports.get::<ReplicaSizes>().0,
             maxmemory: self.shared.txn_bytes_max.load(Ordering::Relaxed),
             cross_slot_requests: counters.cross_slot_requests,

@@ -20,6 +20,8 @@ pub struct Survey {
     pub replicas: BTreeMap<u32, KeyspaceSize>,
     /// The member's limit. 0 means no limit.
     pub maxmemory: u64,
+    /// The memory of the keys that the policy may evict.
+    pub evictable_bytes: u64,
     /// The requests since the member's start that get `CROSSSLOT` if `cluster_database` is sharded.
     pub cross_slot_requests: u64,
     /// The first few kinds of those requests, mostly as the names of their commands.

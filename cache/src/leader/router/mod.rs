@@ -59,11 +59,9 @@ pub(crate) struct Router {
     active: GroupList,
     /// The data groups that have a leader on this member, in order.
     led: GroupList,
-    /// The members that have, or are to have, the replicas of each data group.
-    pub(crate) hosts: BTreeMap<GroupId, Vec<NodeId>>,
     /// The newest layout of slots, from a replica on this member or from a leader. A group rejects keys that it does not have.
     pub(crate) layout: Layout,
-    /// Follows `layout` and `hosts` within the same step.
+    /// Follows `layout` within the same step.
     pub(crate) routing: Routing,
     /// The forwarded requests without a response, by the number of their call.
     outstanding: BTreeMap<u64, Outstanding>,
@@ -148,7 +146,6 @@ impl Router {
             awaits_users: false,
             active: GroupList::default(),
             led: GroupList::default(),
-            hosts: BTreeMap::new(),
             layout: Layout::default(),
             routing: Routing::default(),
             outstanding: BTreeMap::new(),
@@ -193,11 +190,6 @@ impl Router {
     pub(crate) fn set_local_leader(&mut self, group: GroupId, local_leader: Option<Leader>) -> Option<Leader> {
         self.led.set(group, local_leader.is_some());
         std::mem::replace(&mut self.by_group[group].local_leader, local_leader)
-    }
-
-    /// The group's part of `maxmemory`.
-    pub(crate) fn bytes_max(&self, group: GroupId) -> u64 {
-        self.routing.bytes_max(group, self.settings.maxmemory)
     }
 
     /// Gives each leader on this member the current settings.

@@ -40,6 +40,8 @@ pub(super) struct Accounting {
     pub(super) field_deadlines: Deadlines,
     /// The number of keys that have a deadline.
     pub(super) volatile: PerDatabase<u64>,
+    /// The memory of those keys.
+    pub(super) volatile_bytes: PerDatabase<u64>,
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
     /// No bucket's tombstone counts as lower than this.
@@ -85,6 +87,10 @@ impl Footprint {
             deadline: entry.deadline(),
             field_deadlines: entry.field_deadlines(),
         }
+    }
+
+    pub(super) const fn volatile_bytes(&self) -> u64 {
+        if self.deadline.is_some() { self.bytes } else { 0 }
     }
 }
 
@@ -199,6 +205,7 @@ impl Accounting {
         self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
         self.name_bytes[db] = self.name_bytes[db] - before.name_len + after.name_len;
         self.long_string_bytes[db] = self.long_string_bytes[db] - before.long_len + after.long_len;
+        self.volatile_bytes[db] = self.volatile_bytes[db] - before.volatile_bytes() + after.volatile_bytes();
         if before.deadline != after.deadline {
             self.volatile[db] += u64::from(after.deadline.is_some());
             self.volatile[db] -= u64::from(before.deadline.is_some());

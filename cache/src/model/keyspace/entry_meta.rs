@@ -82,7 +82,7 @@ impl EntryMeta {
 pub(super) const VERSION_MAX: u64 = HAS_DEADLINE - 1;
 const HAS_DEADLINE: u64 = 1 << 50;
 const LOW_BITS: u32 = 13;
-const TICK_MS: u64 = 8000;
+pub(super) const TICK_MS: u64 = 8000;
 /// An LFU counter loses 1 in each period. That is about a minute, Redis' default `lfu-decay-time`.
 const PERIOD_TICKS: u64 = 8;
 /// The time wraps around after 192 days. Redis' does after 194.

@@ -52,12 +52,13 @@ impl Policy {
         self.victims != Victims::None
     }
 
-    /// Estimates the memory of the keys that the policy never evicts, as if all keys had the same size.
-    pub(crate) fn pinned_bytes(self, stats: &Stats) -> u64 {
-        let keys: u64 = stats.databases.iter().map(|database| database.keys).sum();
-        let victims: u64 = stats.databases.iter().map(|it| self.victims.count(it.keys, it.expires)).sum();
-        let evictable_bytes = u128::from(stats.used_bytes) * u128::from(victims) / u128::from(keys.max(1));
-        stats.used_bytes.saturating_sub(evictable_bytes as u64)
+    /// Returns the memory of the keys that the policy never evicts.
+    pub(crate) const fn pinned_bytes(self, stats: &Stats) -> u64 {
+        match self.victims {
+            Victims::None => stats.used_bytes,
+            Victims::All => 0,
+            Victims::Volatile => stats.used_bytes - stats.volatile_bytes,
+        }
     }
 
     pub(super) const fn depends_on_uses(self) -> bool {

@@ -48,7 +48,7 @@ use std::ops::{Index, IndexMut, Range};
 
 use bytes::Bytes;
 
-use accounting::{Accounting, BUCKETS};
+use accounting::{Accounting, BUCKETS, Footprint};
 pub use changes::ChangedKeys;
 pub(crate) use entry::Entry;
 use entry::Key;
@@ -135,6 +135,8 @@ pub struct Keyspace {
 pub struct Stats {
     /// An estimate of the memory of keys and values. The limit applies to this value.
     pub used_bytes: u64,
+    /// The part of it in keys that have a deadline.
+    pub volatile_bytes: u64,
     /// Lookups by read commands that found their key.
     pub hits: u64,
     /// Lookups by read commands that did not.
@@ -358,6 +360,7 @@ impl Keyspace {
         };
         Stats {
             used_bytes: self.used_bytes(),
+            volatile_bytes: (0..DATABASES).map(|db| self.accounting.volatile_bytes[db]).sum(),
             mark_bytes: self.accounting.marks.used_bytes() as u64,
             databases: std::array::from_fn(|db| of(db as u8)),
             ..self.counters
@@ -390,6 +393,8 @@ impl Keyspace {
             let long_string_bytes: u64 = self.databases[db].iter().map(fragments::long_len).sum();
             assert_eq!(self.long_string_bytes(db), long_string_bytes, "long strings of database {db} are miscounted");
             assert_eq!(self.accounting.volatile[db], volatile, "the deadlines of database {db} are miscounted");
+            let volatile_bytes: u64 = self.databases[db].iter().map(|it| Footprint::of(it).volatile_bytes()).sum();
+            assert_eq!(self.accounting.volatile_bytes[db], volatile_bytes, "database {db} miscounts expiring bytes");
         }
         assert_eq!(
             self.accounting.bytes,

@@ -79,6 +79,7 @@ impl Keyspace {
             name_bytes: mem::replace(&mut accounting.name_bytes[db], new.name_bytes),
             long_string_bytes: mem::replace(&mut accounting.long_string_bytes[db], new.long_string_bytes),
             volatile: mem::replace(&mut accounting.volatile[db], new.volatile),
+            volatile_bytes: mem::replace(&mut accounting.volatile_bytes[db], new.volatile_bytes),
             deadlines: accounting.deadlines.replace_table(db, new.deadlines),
             field_deadlines: accounting.field_deadlines.replace_table(db, new.field_deadlines),
         }

@@ -90,6 +90,7 @@ pub(super) struct Database {
     pub(super) name_bytes: u64,
     pub(super) long_string_bytes: u64,
     pub(super) volatile: u64,
+    pub(super) volatile_bytes: u64,
     pub(super) deadlines: Index,
     pub(super) field_deadlines: Index,
 }
@@ -190,6 +191,7 @@ impl Database {
             name_bytes: 0,
             long_string_bytes: 0,
             volatile: 0,
+            volatile_bytes: 0,
             deadlines: Index::new(),
             field_deadlines: Index::new(),
         }

@@ -35,6 +35,8 @@ pub(super) struct UseTracker {
     /// Whether the running command runs on this replica only.
     is_local_read: bool,
     unreported: KeyUses,
+    /// The time of the latest access.
+    last_use_ms: u64,
     /// The state of a generator for what is not replicated. Commands must not notice that it has been used.
     random: u64,
 }
@@ -91,6 +93,11 @@ impl Keyspace {
         self.use_tracker.is_local_read = is_local_read && self.accounting.policy.depends_on_uses();
     }
 
+    /// The time of the latest access that this replica knows of. Reads take it beyond that of the last entry.
+    pub(crate) const fn last_use_ms(&self) -> u64 {
+        self.use_tracker.last_use_ms
+    }
+
     pub(crate) fn has_unreported_uses(&self) -> bool {
         !self.use_tracker.unreported.keys.is_empty()
     }
@@ -127,6 +134,7 @@ impl Keyspace {
             entry.usage.add_recent();
         }
         entry.meta.touch(now_ms);
+        tracker.last_use_ms = tracker.last_use_ms.max(now_ms);
 
         if tracker.is_local_read && tracker.unreported.keys.len() < USES_MAX {
             tracker.unreported.at_ms = now_ms;

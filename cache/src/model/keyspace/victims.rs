@@ -7,9 +7,12 @@
 //! Only one replica sees a read, so replicas that evicted on their own would choose different keys. The leader takes a
 //! sample, as Redis does, and ranks it by the policy and by what it knows of the keys' use (`usage.rs`). It skips orphan
 //! keys.
+//!
+//! If several groups share the limit, `eviction_rank` tells which of them has the keys that should go first.
 
 use std::cmp::Reverse;
 
+use super::entry_meta::TICK_MS;
 use super::eviction::{Order, Policy, Victims};
 use super::{Entry, Keyspace, Watch};
 use crate::model::databases::DATABASES;
@@ -19,9 +22,55 @@ use crate::model::table::Item;
 impl Keyspace {
     /// How far writes may exceed the memory limit while the leader evicts. It is 0 if no key can be evicted.
     pub(crate) fn headroom(&self) -> u64 {
+        if self.has_victims() { HEADROOM_BYTES } else { 0 }
+    }
+
+    /// Whether the policy allows any key to be evicted.
+    pub(crate) fn has_victims(&self) -> bool {
         let victims = self.accounting.policy.victims;
         let has_victims = |db| victims.count(self.databases[db].len() as u64, self.accounting.volatile[db]) > 0;
-        if self.accounting.policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
+        self.accounting.policy.evicts() && (0..DATABASES).any(has_victims)
+    }
+
+    /// Estimates the highest rank in the quarter of the evictable bytes that would go first. Returns `None` if no key can
+    /// be evicted.
+    ///
+    /// Unlike the ranks of `pick_victims`, it is comparable between keyspaces. Versions are not, so `written_ms` must
+    /// return the time at which one was written.
+    pub(crate) fn eviction_rank(&self, now_ms: u64, written_ms: impl Fn(u64) -> u64) -> Option<u64> {
+        let Policy { victims, order, .. } = self.accounting.policy;
+        let mut sample = Vec::new();
+        if order != Order::Expiry {
+            // The next victims are at the hand. The range begins earlier if the highest hash would cut it short.
+            let last_start = (1u64 << 32).saturating_sub(self.sample_width(RANK_SAMPLE_KEYS));
+            let start = self.accounting.victim_hand.min(last_start.try_into().unwrap_or(u32::MAX));
+            sample = self.sample(start, RANK_SAMPLE_KEYS).0;
+            sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
+        }
+        if sample.is_empty() && victims != Victims::None {
+            sample = self.next_to_expire(RANK_SAMPLE_KEYS);
+        }
+
+        let rank = |entry: &Entry| {
+            let last_use = last_use(entry, now_ms, written_ms(entry.version()));
+            match order {
+                Order::Recency => last_use | u64::from(entry.usage.count() > 1) << REUSED_BIT,
+                Order::Frequency => last_use | u64::from(entry.decayed_usage(now_ms).count()) << 56,
+                // Each group then loses keys at the rate at which it gets them, as it would to a random choice among all.
+                Order::Random => last_use,
+                Order::Expiry => self.expiry(entry).unwrap_or(u64::MAX),
+            }
+        };
+        let mut ranked = Vec::from_iter(sample.into_iter().map(|(_, entry)| (rank(entry), entry.bytes())));
+        ranked.sort_unstable();
+        let mut left = ranked.iter().map(|(_, bytes)| bytes).sum::<u64>() / 4;
+        for (rank, bytes) in ranked {
+            if bytes > left {
+                return Some(rank);
+            }
+            left -= bytes;
+        }
+        None
     }
 
     /// Returns keys that together hold about `bytes`, or as many as one log entry should name. It changes nothing
@@ -30,7 +79,8 @@ impl Keyspace {
         let Policy { victims, order, .. } = self.accounting.policy;
         let mut rng = Rng(self.use_tracker.next_random());
         let hand = self.accounting.victim_hand;
-        let (mut sample, next) = if order == Order::Expiry { (Vec::new(), hand) } else { self.sample(hand) };
+        let (mut sample, next) =
+            if order == Order::Expiry { (Vec::new(), hand) } else { self.sample(hand, SAMPLE_KEYS) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
         match order {
             Order::Recency => sample.sort_by_cached_key(|(_, entry)| recency(entry, now_ms)),
@@ -48,7 +98,7 @@ impl Keyspace {
         // `volatile-ttl` takes no sample. Under the other `volatile` policies, the sample may have no key with a
         // deadline. In both cases the keys that expire first are evicted.
         if sample.is_empty() && victims != Victims::None {
-            sample = self.next_to_expire();
+            sample = self.next_to_expire(SAMPLE_KEYS / 4);
         }
 
         let mut picked = Vec::new();
@@ -80,31 +130,34 @@ impl Keyspace {
     }
 
     /// Returns the keys of all databases in a range of hashes that begins at `hand`, and where the next range begins.
-    fn sample(&self, hand: u32) -> (Vec<(u8, &Entry)>, u32) {
-        let keys: u64 = (0..DATABASES).map(|db| self.database_len(db)).sum();
-        // Hashes are spread evenly, so a range of this width has about `SAMPLE_KEYS` keys.
-        let width = ((SAMPLE_KEYS as u64) << 32) / keys.max(1);
+    fn sample(&self, hand: u32, count: usize) -> (Vec<(u8, &Entry)>, u32) {
         // `None` if the range reaches the highest hash. The hand then starts again at 0.
-        let end = u32::try_from(u64::from(hand) + width).ok();
+        let end = u32::try_from(u64::from(hand) + self.sample_width(count)).ok();
         let of = |db| {
-            let entries = self.databases[db].iter_from(hand).take(2 * SAMPLE_KEYS);
+            let entries = self.databases[db].iter_from(hand).take(2 * count);
             entries.take_while(move |entry| end.is_none_or(|end| entry.hash() < end)).map(move |entry| (db, entry))
         };
         let sample = (0..DATABASES).flat_map(of).filter(|(db, entry)| !self.is_orphan(*db, entry));
         (sample.collect(), end.unwrap_or(0))
     }
 
+    /// Hashes are spread evenly, so a range of this width has about `count` keys.
+    fn sample_width(&self, count: usize) -> u64 {
+        let keys: u64 = (0..DATABASES).map(|db| self.database_len(db)).sum();
+        ((count as u64) << 32) / keys.max(1)
+    }
+
     /// Returns the keys with the earliest deadlines, each with its database.
-    fn next_to_expire(&self) -> Vec<(u8, &Entry)> {
+    fn next_to_expire(&self, count: usize) -> Vec<(u8, &Entry)> {
         let of = |db| {
             let table = &self.databases[db];
-            self.accounting.deadlines.of_table(db, SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
+            self.accounting.deadlines.of_table(db, count).filter_map(move |(deadline, hash)| {
                 Some((db, &table[table.find(hash, |entry| entry.deadline() == Some(deadline))?]))
             })
         };
         let mut keys: Vec<_> = (0..DATABASES).flat_map(of).filter(|(db, e)| !self.is_orphan(*db, e)).collect();
         keys.sort_by_key(|(_, entry)| self.expiry(entry));
-        keys.truncate(SAMPLE_KEYS / 4);
+        keys.truncate(count);
         keys
     }
 }
@@ -121,6 +174,18 @@ fn frequency(entry: &Entry, now_ms: u64) -> (u8, (Reverse<u64>, u8, u64)) {
     (entry.decayed_usage(now_ms).count(), recency(entry, now_ms))
 }
 
+/// The tick of a key's last access, above [`REUSED_BIT`]. Below that bit is how close to the end of the tick the key was
+/// written. A key that this replica has only loaded has 0.
+fn last_use(entry: &Entry, now_ms: u64, written_ms: u64) -> u64 {
+    let Some(idle_ticks) = entry.meta.idle_ticks(now_ms) else { return 0 };
+    let tick = (now_ms / TICK_MS).saturating_sub(idle_ticks);
+    let age_ms = ((tick + 1) * TICK_MS).saturating_sub(written_ms);
+    tick << (REUSED_BIT + 1) | ((1u64 << REUSED_BIT) - 1).saturating_sub(age_ms)
+}
+
+/// The bit of a rank that is set for a key with several recent accesses.
+const REUSED_BIT: u32 = 20;
+const RANK_SAMPLE_KEYS: usize = 512;
 const SAMPLE_KEYS: usize = 8192;
 /// The limit on the names in one log entry.
 const KEY_BYTES_MAX: usize = 256 << 10;

@@ -695,6 +695,7 @@ impl View<'_> {
         accounting.name_bytes[db] = 0;
         accounting.long_string_bytes[db] = 0;
         accounting.volatile[db] = 0;
+        accounting.volatile_bytes[db] = 0;
 
         // The saved keys up to this version now count as deleted, and every `WATCH` of one of them fails.
         accounting.cleared_at[db] = accounting.change_all_versions();

@@ -98,14 +98,6 @@ impl Layout {
         BTreeSet::from_iter(self.map.groups().into_iter().chain(moving)).into_iter().collect()
     }
 
-    /// Returns the group's weight when memory is divided. The target of a move needs space for the slots before it has them.
-    pub(crate) fn weight(&self, group: GroupId) -> u64 {
-        match self.moving.filter(|span| span.group() == group) {
-            Some(span) => self.map.with(span).weight(group),
-            None => self.map.weight(group),
-        }
-    }
-
     /// The group in whose log this layout belongs.
     pub(crate) fn home(&self) -> GroupId {
         match (self.phase(), self.moving) {

@@ -107,14 +107,6 @@ impl SlotMap {
         SlotSet { ranges, database: self.database(), has_other_databases }
     }
 
-    /// Returns the group's weight. The groups share `maxmemory` in proportion to their weights.
-    pub(crate) fn weight(&self, group: GroupId) -> u64 {
-        match self.slots_of(group).count() as u64 {
-            slots @ 1..FEW_SLOTS => slots + BASE_WEIGHT,
-            slots => slots,
-        }
-    }
-
     /// Whether no slot was ever assigned.
     #[inline]
     pub(crate) fn is_initial(&self) -> bool {
@@ -293,10 +285,6 @@ impl SlotSet {
     }
 }
 
-/// Added to the weight of a group with fewer than [`FEW_SLOTS`]. Such slots were chosen for their hash tags, and so have
-/// more keys than others.
-const BASE_WEIGHT: u64 = 1024;
-const FEW_SLOTS: u64 = 32;
 /// No group has this number or a higher one.
 pub(crate) const GROUP_LIMIT: u32 = 1 << 12;
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };

@@ -35,6 +35,10 @@ pub struct Batch {
     /// The sender's `maxmemory`, or 0 for no limit. It is logged so that members with different settings decide alike.
     #[prost(uint64, tag = "6")]
     pub bytes_max: u64,
+    /// What the other groups leave of `maxmemory` on this group's members. The leader sets it, and it replaces
+    /// [`Self::bytes_max`] as the limit of the keyspace.
+    #[prost(uint64, optional, tag = "50")]
+    pub group_bytes_max: Option<u64>,
     /// The [`REVISION`](Self::REVISION) of the member that made the batch.
     #[prost(uint32, tag = "7")]
     pub revision: u32,
@@ -85,6 +89,11 @@ pub struct Batch {
 impl Batch {
     pub(crate) const fn freshness(&self) -> Freshness {
         if self.is_from_source { Freshness::Current } else { Freshness::Unknown }
+    }
+
+    /// The size above which the keyspace rejects new data, or 0 for no limit.
+    pub(super) fn keyspace_bytes_max(&self) -> u64 {
+        self.group_bytes_max.unwrap_or(self.bytes_max)
     }
 
     /// The bytes of commands and watched keys.

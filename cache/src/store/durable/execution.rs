@@ -198,7 +198,7 @@ impl BatchExecution {
     /// `before_ms` is the time of the previous entry.
     pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
         // 0 means no limit. Writes may exceed any other by some headroom, while the leader's evictions catch up.
-        let bytes_max = match self.batch.bytes_max {
+        let bytes_max = match self.batch.keyspace_bytes_max() {
             0 => 0,
             stated => stated.saturating_add(keyspace.headroom()),
         };
@@ -562,10 +562,10 @@ impl BatchExecution {
         let is_for_receipt = may_skip && !self.has_client;
         let wants_replies = self.wants_replies();
         let fill_mode = self.fill_mode();
-        let Batch { resp3, bytes_max, .. } = self.batch;
+        let bytes_max = self.batch.keyspace_bytes_max();
         // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
-        let protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let protocol = if self.batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let splices = self.makes_splices.then_some(&mut self.replies.splices);
         let mut out = Writer::new(&mut self.replies.bytes, protocol).with_splices(splices);
 

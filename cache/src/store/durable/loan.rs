@@ -35,6 +35,8 @@ struct Shared {
     /// The digest of the keyspace, which has none during the speculation.
     digest: u64,
     locked_keys: LockedKeys,
+    /// See [`Batch::group_bytes_max`].
+    group_bytes_max: Option<u64>,
     /// Set before the replica requests the lock. A borrower that runs commands back to back would otherwise keep
     /// winning the lock.
     is_recalled: AtomicBool,
@@ -58,11 +60,11 @@ pub(super) struct Lent {
 
 impl Durable {
     /// Lends the keyspace, and revokes any earlier borrow. The borrower's commit will carry `number`. Takes constant
-    /// time.
+    /// time. `group_bytes_max` is what [`Batch::group_bytes_max`] is to other writes.
     ///
     /// Applying an entry, reading and taking new rows take the keyspace back. Call [`Self::reclaim`] before any other
     /// method that needs the keys.
-    pub fn lend(&mut self, number: u64) -> Loan {
+    pub fn lend(&mut self, number: u64, group_bytes_max: Option<u64>) -> Loan {
         self.reclaim();
         let digest = self.keyspace.digest();
         let change_count = self.keyspace.change_count();
@@ -76,6 +78,7 @@ impl Durable {
             clock_ms: self.clock_ms(),
             digest,
             locked_keys: self.locked_keys.clone(),
+            group_bytes_max,
             is_recalled: AtomicBool::new(false),
             slot: Mutex::new(Some(Slot { keyspace, speculation })),
         }));
@@ -120,6 +123,10 @@ impl Durable {
 impl Loan {
     pub(crate) fn digest(&self) -> u64 {
         self.0.digest
+    }
+
+    pub(crate) fn group_bytes_max(&self) -> Option<u64> {
+        self.0.group_bytes_max
     }
 
     pub(crate) fn number(&self) -> u64 {

@@ -72,6 +72,8 @@ pub struct Durable {
     ownership: Ownership,
     /// The saved form of `ownership` and of an import in progress.
     slot_rows: SlotRows,
+    /// The memory of the keys that were imported in the move of `ownership`.
+    imported_bytes: u64,
     /// The keys of transactions across groups, between their vote and their outcome. No batch may use them.
     locked_keys: LockedKeys,
     /// Set while scripts have the keyspace. `keyspace` is an empty placeholder meanwhile.
@@ -235,8 +237,7 @@ impl Durable {
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
     pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
         let has_other_policy = self.clock_ms.is_some() && self.keyspace.policy() != policy;
-        // `headroom` is 0 if the policy allows no key to be evicted.
-        has_other_policy || self.keyspace.exceeds(bytes_max) && self.keyspace.headroom() > 0
+        has_other_policy || self.keyspace.exceeds(bytes_max) && self.keyspace.has_victims()
     }
 
     /// The policy of the last [`Self::evict`].
@@ -259,7 +260,9 @@ impl Durable {
         let is_due = self.keyspace.policy() == policy && self.keyspace.exceeds(bytes_max);
         // Going a little below the limit saves an entry for every write.
         let excess = self.keyspace.used_bytes().saturating_sub(bytes_max - bytes_max / 64);
-        let victims = if is_due { self.keyspace.pick_victims(excess, self.clock_ms()) } else { Vec::new() };
+        // A group may have to evict for the writes of others, long after its own last entry.
+        let now_ms = self.clock_ms().max(self.keyspace.last_use_ms());
+        let victims = if is_due { self.keyspace.pick_victims(excess, now_ms) } else { Vec::new() };
         Eviction { policy: policy.to_string(), victims }
     }
 
@@ -399,6 +402,7 @@ impl Default for Durable {
             has_new_rows: false,
             ownership: Ownership::default(),
             slot_rows: SlotRows::default(),
+            imported_bytes: 0,
             locked_keys: LockedKeys::default(),
             lent: None,
             placeholder: None,

@@ -40,12 +40,19 @@ struct State {
     stream: Option<u64>,
     #[prost(uint64, optional, tag = "4")]
     chunk_number: Option<u64>,
+    #[prost(uint64, tag = "10")]
+    imported_bytes: u64,
 }
 
 impl Durable {
     /// Returns what this group's log says about slots and leaders.
     pub fn ownership(&self) -> &Ownership {
         &self.ownership
+    }
+
+    /// Returns the memory of the keys that this group has imported in its last move.
+    pub(crate) const fn imported_bytes(&self) -> u64 {
+        self.imported_bytes
     }
 
     /// Returns a number that rises with each change of a key. It is equal on all replicas after the same entry.
@@ -100,7 +107,13 @@ impl Durable {
         let share = &self.keyspace.share;
         let (stream, chunk_number) =
             share.import_stream.as_ref().map(|import_stream| (import_stream.stream, import_stream.number)).unzip();
-        let state = State { ownership: self.ownership.clone(), orphans_from: share.orphans_from, stream, chunk_number };
+        let state = State {
+            ownership: self.ownership.clone(),
+            orphans_from: share.orphans_from,
+            stream,
+            chunk_number,
+            imported_bytes: self.imported_bytes,
+        };
         if state == self.slot_rows.state {
             return;
         }
@@ -118,12 +131,12 @@ impl Durable {
 
     /// Restores the state that was loaded from the rows.
     pub(super) fn with_slot_rows(mut self, rows: SlotRows) -> Self {
-        let State { ownership, orphans_from, stream, chunk_number } = rows.state.clone();
+        let State { ownership, orphans_from, stream, chunk_number, imported_bytes } = rows.state.clone();
         self.adopt(ownership.layout.clone());
         self.keyspace.share.orphans_from = orphans_from;
         self.keyspace.share.import_stream =
             stream.zip(chunk_number).map(|(stream, number)| ImportStream::new(stream, number, rows.parts.clone()));
-        Self { ownership, slot_rows: rows, ..self }
+        Self { ownership, slot_rows: rows, imported_bytes, ..self }
     }
 
     /// Serves the slots of `layout` from now on, unless it is a late copy of an old one.
@@ -133,6 +146,7 @@ impl Durable {
             // This replica will miss the writes to the keys that have left, and they may return.
             self.keyspace.revoke_fills_if(Keyspace::is_foreign);
             self.ownership.layout = layout;
+            self.imported_bytes = 0;
         }
     }
 
@@ -157,7 +171,10 @@ impl Durable {
         if !layout.is_at(*move_number, Phase::Importing) {
             return StepResult::Rejected;
         }
+        let bytes_before = self.keyspace.used_bytes();
         let result = self.keyspace.import(chunk);
+        // A chunk can also delete keys: those that are gone at the source, or all of an earlier stream.
+        self.imported_bytes = (self.imported_bytes + self.keyspace.used_bytes()).saturating_sub(bytes_before);
         if result == StepResult::Done && chunk.is_last {
             // The source sends the last chunk only after `Released`, so this group goes straight to `Acquired`.
             *layout = layout.next().next();

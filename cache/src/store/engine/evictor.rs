@@ -1,7 +1,8 @@
 //! Decides when the leader logs an eviction of keys, or its policy.
 //!
 //! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
-//! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
+//! an [`Op::Evict`], one at a time, while its replica is above a threshold or has another policy than this member's.
+//! The threshold is the limit, unless the group shares that with others: see `footprint.rs`.
 //!
 //! `leader.rs` calls `tick`, and the store passes every applied operation to `applied`.
 //!
@@ -24,7 +25,7 @@ use crate::store::durable::Durable;
 pub(super) struct Evictor {
     /// The policy in this member's settings. The replicas follow that of the leader, which logs it.
     pub(super) policy: Policy,
-    /// The group's part of `maxmemory` as the latest write or `CONFIG SET` has stated it, or 0 for no limit.
+    /// `maxmemory` as the latest write or `CONFIG SET` has stated it, or 0 for no limit.
     pub(super) bytes_max: u64,
     /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.
     pub(super) retry_at: Option<Nanos>,
@@ -45,17 +46,17 @@ impl Evictor {
         Self { policy, bytes_max, retry_at: None, was_no_op: false, is_leader: false, report_at: Nanos::ZERO, reported }
     }
 
-    pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
+    pub(super) fn next_tick(&self, durable: &Durable, threshold: u64) -> Option<Nanos> {
         // `Nanos::ZERO` means immediately.
-        durable.needs_eviction(self.policy, self.bytes_max).then(|| self.retry_at.unwrap_or(Nanos::ZERO))
+        durable.needs_eviction(self.policy, threshold).then(|| self.retry_at.unwrap_or(Nanos::ZERO))
     }
 
     /// Returns the operation to propose, if one is due.
-    pub(super) fn tick(&mut self, now: Nanos, durable: &mut Durable) -> Option<Op> {
-        if now < self.next_tick(durable)? {
+    pub(super) fn tick(&mut self, now: Nanos, durable: &mut Durable, threshold: u64) -> Option<Op> {
+        if now < self.next_tick(durable, threshold)? {
             return None;
         }
-        let eviction = durable.plan_eviction(self.policy, self.bytes_max);
+        let eviction = durable.plan_eviction(self.policy, threshold);
         // There may be no victim although memory is full: while slots move, all keys here may belong to another group.
         self.was_no_op = eviction.is_empty() && durable.policy() == self.policy;
         self.retry_at = Some(now.after(RETRY_AFTER));

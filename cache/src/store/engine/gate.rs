@@ -186,7 +186,8 @@ impl CacheStore {
             self.gate.record_waiter(cx.now);
         }
         self.gate.last_loan += 1;
-        cx.reply(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));
+        let loan = self.durable.lend(self.gate.last_loan, self.bound());
+        cx.reply(ticket, Ok(CacheReply::Loan(loan)));
     }
 
     /// Opens the gate, if it is closed for this borrow.

@@ -18,6 +18,7 @@ use triune_storage::Epoch;
 use triune_transport::{GroupId, Nanos};
 
 use super::active_expiry::ActiveExpiry;
+use super::footprint::Ranker;
 use super::lock_queue::LockQueue;
 use super::{CacheStore, Event, Op, Request};
 use crate::Batch;
@@ -65,6 +66,7 @@ impl LeaderState for CacheStore {
         self.gate.begin_term();
         self.evictor.retry_at = None;
         self.evictor.is_leader = true;
+        self.shared_limit.ranker = Ranker::default();
         self.lock_queue = LockQueue::default();
         self.report_change_count(cx);
         cx.emit(Event::Begin(epoch.0));
@@ -96,7 +98,8 @@ impl LeaderState for CacheStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        let housekeeping = || [self.evictor.next_tick(&self.durable), self.active_expiry.next_tick(&self.durable)];
+        let eviction = || self.evictor.next_tick(&self.durable, self.eviction_threshold());
+        let housekeeping = || [eviction(), self.active_expiry.next_tick(&self.durable)];
         // Eviction and expiry need the keyspace, so they wait while the gate is closed.
         let own = self.gate.opens_at().or_else(|| housekeeping().into_iter().flatten().min());
         [own, self.lock_queue.next_tick()].into_iter().flatten().min()
@@ -116,7 +119,8 @@ impl LeaderState for CacheStore {
             return;
         }
 
-        if let Some(op) = self.evictor.tick(cx.now, &mut self.durable) {
+        let threshold = self.eviction_threshold();
+        if let Some(op) = self.evictor.tick(cx.now, &mut self.durable, threshold) {
             cx.propose(op);
         }
         if let Some(op) = self.active_expiry.tick(cx.now, &self.durable) {
@@ -149,6 +153,7 @@ impl CacheStore {
     /// Does the rest of `prepare`, once the operation waits for no locked key. Returns it if it can be proposed now,
     /// and `None` if it waits at the gate or for the service.
     fn evaluate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        let op = self.with_bound(op);
         let Op::Txn(mut txn) = op else { return self.pass_gate(cx, command, op) };
         txn.revision = Batch::REVISION;
         if txn.scripts.is_none() {

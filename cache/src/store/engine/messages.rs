@@ -86,7 +86,7 @@ pub enum Input {
     Eviction {
         /// Replaces [`Limits::policy`].
         policy: Policy,
-        /// The group's part of `maxmemory` if that was set, with 0 for no limit.
+        /// `maxmemory` if that was set, with 0 for no limit.
         bytes_max: Option<u64>,
     },
     /// For the leader: the [`Event::Used`] of another member.
@@ -138,6 +138,10 @@ pub struct Report {
     pub keys: u64,
     /// The memory of those keys and their values.
     pub used_bytes: u64,
+    /// The part of that memory which the policy cannot evict.
+    pub pinned_bytes: u64,
+    /// This member's limit on `used_bytes`, or 0 for none. It is not a sum.
+    pub maxmemory: u64,
     /// The keys that this member's replicas have removed after their deadline.
     pub expired: u64,
     /// The keys that this member's replicas have removed to make space.
@@ -158,7 +162,7 @@ pub struct Limits {
     pub turn_budget: Budget,
     /// The eviction policy of the groups that this member leads.
     pub policy: Policy,
-    /// The memory limit until a write has stated one. 0 means no limit.
+    /// The limit on this member's keys, or 0 for none. While all keys are in group 0, each write states the one that counts.
     pub maxmemory: u64,
 }
 

@@ -23,10 +23,12 @@
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `active_expiry` | what only the leader does |
 //! | `evictor` | the leader's evictions, and the followers' reports of their reads |
+//! | `footprint` | how the groups on a member share `maxmemory` |
 
 mod active_expiry;
 mod background;
 mod evictor;
+mod footprint;
 mod gate;
 mod job;
 mod leader;
@@ -48,11 +50,12 @@ use std::sync::Arc;
 
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
+use triune_member::limits::footprint::{Footprint, FootprintLimit};
 use triune_member::placement::Stripe;
 use triune_member::store::{
     Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties, Resources,
-    Resumable, Setup, StateError, Step, Ticket,
+    Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties,
+    Resources, Resumable, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -67,6 +70,7 @@ use crate::{Batch, Budget, DATABASES, End, Replies};
 use active_expiry::ActiveExpiry;
 use background::Background;
 use evictor::Evictor;
+use footprint::SharedLimit;
 use gate::Gate;
 pub use job::Finished;
 use job::{Applied, Job, JobResult, OffloadedKeyspace, Work};
@@ -109,6 +113,9 @@ pub struct CacheStore {
     active_expiry: ActiveExpiry,
     /// At the leader, decides when to log an eviction. At a follower, when to report reads.
     evictor: Evictor,
+    /// This member's `maxmemory`, and what its other groups leave of that.
+    maxmemory: FootprintLimit,
+    shared_limit: SharedLimit,
     /// The long reads, and the deleted values that wait to be freed.
     background: Background,
     /// At the leader: holds operations back while Lua scripts have the keyspace.
@@ -212,6 +219,8 @@ impl Engine for CacheStore {
             announced: Ownership::default(),
             active_expiry: ActiveExpiry::default(),
             evictor: Evictor::new(limits.policy, limits.maxmemory),
+            maxmemory: FootprintLimit { bytes: limits.maxmemory, is_cluster_wide: false },
+            shared_limit: SharedLimit::default(),
             background: Background::new(rows),
             gate: Gate::default(),
             preparations: Preparations::default(),
@@ -290,7 +299,10 @@ impl Engine for CacheStore {
                 let execution = BatchExecution::new(batch, stamp, reply_policy).with_read_budget(self.turn_budget);
                 Work::Batch(Box::new(execution))
             }
-            Op::Evict(eviction) => Work::Evict(eviction, stamp),
+            Op::Evict(eviction) => {
+                self.shared_limit.ranker.due_at = Nanos::ZERO;
+                Work::Evict(eviction, stamp)
+            }
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))),
             // This `Step` changes slots or leaders. It is unrelated to the member's `Step::Done` and `Step::Paused`.
             Op::Step(step) => Work::Step { step, stamp, reply_policy },
@@ -395,7 +407,10 @@ impl LocalWork for CacheStore {
         match input {
             Input::Eviction { policy, bytes_max } => {
                 self.evictor.policy = policy;
-                self.evictor.bytes_max = bytes_max.unwrap_or(self.evictor.bytes_max);
+                if let Some(bytes) = bytes_max {
+                    self.evictor.bytes_max = bytes;
+                    self.maxmemory = FootprintLimit { bytes, is_cluster_wide: true };
+                }
             }
             Input::Used(uses) => self.evictor.on_report(uses),
             Input::Routing(routing) => self.routing = *routing,
@@ -425,6 +440,7 @@ impl LocalWork for CacheStore {
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
             Notice::Leader(_) => self.announce(cx),
+            Notice::Allowance(allowance) => self.shared_limit.allowance = allowance,
             Notice::Rewound(_) => self.durable.revoke_all_fills(),
             Notice::WallTimeOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
@@ -457,6 +473,9 @@ impl LocalWork for CacheStore {
         }
         if self.has_keyspace() {
             self.evictor.record_reports(&mut self.durable);
+            if self.evictor.is_leader {
+                self.shared_limit.ranker.review(cx.now, self.durable.keyspace(), self.durable.clock_ms());
+            }
         }
         // This comes last, so that reads and background work get the keyspace between any two borrows.
         self.lend_if_drained(cx);
@@ -507,6 +526,14 @@ impl Resources for CacheStore {
     fn memory_bytes(&self) -> u64 {
         self.size().bytes
     }
+
+    fn footprint(&self) -> Option<Footprint> {
+        self.own_footprint()
+    }
+
+    fn footprint_limit(&self) -> Option<FootprintLimit> {
+        Some(self.maxmemory)
+    }
 }
 
 impl Diagnostics for CacheStore {
@@ -525,6 +552,13 @@ impl Diagnostics for CacheStore {
         self.prepared.report(report);
         report.keys += self.size().keys;
         report.used_bytes += stats.used_bytes;
+        let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
+        report.pinned_bytes += policy.pinned_bytes(&stats).saturating_sub(self.copied_bytes());
+        // Group 0 reports first. Only its store learns of a `CONFIG SET` while it does not lead.
+        if self.group == FIRST_GROUP {
+            report.maxmemory = self.maxmemory.bytes;
+        }
+        let Report { pinned_bytes, maxmemory, .. } = *report;
         report.expired += stats.expired;
         report.evicted += stats.evicted;
         report.hits += stats.hits;
@@ -533,10 +567,10 @@ impl Diagnostics for CacheStore {
         status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         status.usage.record(limits::FILL_BYTES.name, self.durable.keyspace().fill_bytes() as u64, self.fill_bytes_max);
-        if self.evictor.bytes_max > 0 {
-            let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
-            // A cache that evicts is meant to be full. Only the other keys can make writes fail.
-            status.usage.record("cache.maxmemory", policy.pinned_bytes(&stats), self.evictor.bytes_max);
+        if maxmemory > 0 {
+            // A cache that evicts is meant to be full. Only the other keys can make writes fail. The highest level
+            // counts, which is the sum after the member's last group.
+            status.usage.record("cache.maxmemory", pinned_bytes, maxmemory);
         }
     }
 }
@@ -545,6 +579,10 @@ impl MultiGroup for CacheStore {
     /// The groups of the goal, so that their replicas can move before they have keys.
     fn stripe(&self) -> Stripe {
         self.durable.ownership().goal.spans().iter().map(|span| span.group()).collect()
+    }
+
+    fn coordinate(groups: &mut impl Groups<Self>) {
+        Self::follow_moves(groups);
     }
 
     /// While a slot moves, views from different moments could have its keys in two groups, or in none.

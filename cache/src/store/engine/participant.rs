@@ -136,11 +136,6 @@ impl SlotShares {
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
         }
-
-        // Each group gets its part of the memory limit.
-        for (group, share) in &mut all.shares {
-            share.bytes_max = routing.bytes_max(*group, share.bytes_max);
-        }
         Ok(all)
     }
 

@@ -241,6 +241,7 @@ impl Txn {
             commands: commands.into(),
             multi: true,
             bytes_max: self.bytes_max,
+            group_bytes_max: self.group_bytes_max,
             revision: self.revision,
             is_from_source: self.is_from_source,
             ..Batch::default()

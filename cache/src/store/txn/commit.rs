@@ -131,7 +131,8 @@ impl Durable {
         self.check_scripts(txn, succeeded, now_ms)?;
 
         // A limit of 0 means none. Writes may exceed any other by the headroom, while the leader evicts.
-        let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
+        let bytes_max = txn.group_bytes_max.unwrap_or(txn.bytes_max);
+        let is_full = bytes_max > 0 && keyspace.exceeds(bytes_max.saturating_add(keyspace.headroom()));
         if let Some(outcome) = txn.script_outcome(succeeded) {
             // The leader's speculation has checked the work of the scripts.
             if is_full && outcome.writes.adds_data() {

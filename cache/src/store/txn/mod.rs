@@ -56,9 +56,12 @@ pub struct Txn {
     /// The steps to take otherwise.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<Step>,
-    /// The memory limit, or 0 for none. Each group logs its own part of it.
+    /// The sender's `maxmemory`, or 0 for no limit.
     #[prost(uint64, tag = "4")]
     pub bytes_max: u64,
+    /// See [`Batch::group_bytes_max`](crate::Batch::group_bytes_max).
+    #[prost(uint64, optional, tag = "50")]
+    pub group_bytes_max: Option<u64>,
     /// Whether the replies to [commands](Step::command) use RESP3.
     #[prost(bool, tag = "6")]
     pub resp3: bool,

@@ -95,7 +95,7 @@ impl Txn {
         let (batch, _) = self.batch_of(self.speculative_steps());
         // The memory limit applies to the outcome. If a script hit it, a transient memory shortage would count as a
         // script failure.
-        Batch { bytes_max: 0, tracker: self.tracker, ..batch }
+        Batch { bytes_max: 0, group_bytes_max: None, tracker: self.tracker, ..batch }
     }
 
     /// Records the leader's speculation, and drops what only the speculation needed.

@@ -304,23 +304,6 @@ fn a_registration_that_has_missed_its_term_does_not_count_as_a_leader() {
 }
 
 #[test]
-fn the_groups_on_a_member_share_its_memory() {
-    let mut sim = Simulation::new(1, Settings { maxmemory: 3 << 20, ..Settings::default() });
-    let conn = sim.connect(0, Mode::Standalone);
-    assert!(sim.call(conn, "SETRANGE c 1700000 x;SET {c}1 x").starts_with("-OOM"));
-}
-
-#[test]
-#[cfg(feature = "lua")]
-fn a_script_has_the_memory_limit_of_its_group() {
-    let mut sim = Simulation::new(1, Settings { maxmemory: 3 << 20, ..Settings::default() });
-    let conn = sim.connect(0, Mode::Standalone);
-    let set = "EVAL \"return redis.call('set', KEYS[1], 1)\" 1 {a}1";
-    assert_eq!(sim.call(conn, set), "+OK");
-    assert!(sim.call(conn, &format!("SETRANGE a 1700000 x;{set}")).starts_with("-OOM"));
-}
-
-#[test]
 #[cfg(feature = "lua")]
 fn a_script_swaps_databases_only_if_its_group_has_all_slots() {
     let (mut sim, conn) = start();

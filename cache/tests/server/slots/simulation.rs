@@ -93,7 +93,9 @@ impl Clock for Member {
 impl ScriptHost for Member {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
         match request {
-            DurableRequest::AcquireLoan(_) => DurableResult::Loan(self.replicas[group.0 as usize].durable.lend(1)),
+            DurableRequest::AcquireLoan(_) => {
+                DurableResult::Loan(self.replicas[group.0 as usize].durable.lend(1, None))
+            }
             DurableRequest::ReleaseLoan(_) => DurableResult::Unknown,
             _ => unreachable!("no function runs here"),
         }

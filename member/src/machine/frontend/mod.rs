@@ -42,6 +42,7 @@ use super::queues::{
 use crate::api::{FIRST_GROUP, Reply, RequestError, RequestId, ResourcePressure, Timeline};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
+use crate::limits::footprint::Ledger;
 use crate::random::{Rng, mix};
 use crate::store::LeaderRequest;
 use crate::store::list::StoreList;
@@ -102,6 +103,8 @@ pub(super) struct Frontend {
     spare_bytes: BTreeMap<NodeId, u64>,
     /// The last known spare memory of each member, likewise.
     spare_memory_bytes: BTreeMap<NodeId, u64>,
+    /// The footprints of the groups and the limits of the members, for the planner.
+    footprints: Ledger,
     /// The groups whose state waits for a snapshot.
     repairing: BTreeSet<GroupId>,
     /// The groups whose state differs from that of a majority.
@@ -158,6 +161,7 @@ impl Frontend {
             short_groups: BTreeMap::new(),
             spare_bytes: BTreeMap::new(),
             spare_memory_bytes: BTreeMap::new(),
+            footprints: Ledger::default(),
             repairing: BTreeSet::new(),
             diverged: BTreeSet::new(),
             gossip: GossipTable::default(),
@@ -206,6 +210,7 @@ impl Frontend {
             ToFrontend::SpareMemory(disk, bytes) => {
                 self.spare_memory_bytes.insert(disk, bytes);
             }
+            ToFrontend::Footprints(ledger) => self.footprints = ledger,
             ToFrontend::Followers(followers) => self.on_followers(turn.now, followers),
             ToFrontend::Report(group, update) => self.gossip.update_own(group, update),
             ToFrontend::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),

@@ -21,6 +21,7 @@
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
 //! | `sync_times` | how long the entries of a request took to sync |
 //! | `retention`, `space` | how much log is kept, and what follows from full disks and memory |
+//! | `footprints` | what each group may take of the limit that a member's replicas share |
 
 mod clock;
 mod cut;
@@ -28,6 +29,7 @@ mod digests;
 mod eviction;
 mod followers;
 mod following;
+mod footprints;
 mod handover;
 mod health;
 mod peers;
@@ -65,6 +67,7 @@ use digests::{Digests, Samples};
 use eviction::LastVote;
 use followers::Followers;
 use following::{FollowState, Following};
+use footprints::Footprints;
 use health::HealthMonitor;
 use peers::Peers;
 pub(super) use placement::Factory;
@@ -106,6 +109,7 @@ pub(super) struct Replicator {
     cuts: Cuts,
     /// How full this member's disk and memory are, and which writes its groups reject.
     space: Space,
+    footprints: Footprints,
     /// How fast all members are.
     health: HealthMonitor,
     clocks: Clocks,
@@ -185,6 +189,7 @@ impl Replicator {
             retention: Retention::new(factory.config.keep_bytes, factory.log_keep).for_archive(factory.archive),
             cuts: Cuts::default(),
             space: Space::new(factory.free_bytes_min),
+            footprints: Footprints::default(),
             health: HealthMonitor::new(node, now, factory.config.election_min),
             factory,
             placement: Reconciler::default(),
@@ -204,6 +209,9 @@ impl Replicator {
     }
 
     pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToReplicator) {
+        if let ToReplicator::Open { group, .. } | ToReplicator::Erase(group) | ToReplicator::Close(group) = message {
+            self.footprints.on_replica_changed(turn.now, group);
+        }
         match message {
             ToReplicator::Replica(group, message) => {
                 if let Some(message) = self.cuts.defer(group, message) {
@@ -221,6 +229,8 @@ impl Replicator {
             }
             ToReplicator::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToReplicator::Memory(used) => self.on_memory_measured(turn, used),
+            ToReplicator::Footprint(group, report) => self.footprints.on_own(turn.now, group, report),
+            ToReplicator::FootprintLimit(limit) => self.footprints.on_own_limit(turn.now, limit),
             ToReplicator::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
@@ -234,6 +244,9 @@ impl Replicator {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.aliases.learn(row);
                     }
+                }
+                if *table != *self.placement.table {
+                    self.footprints.schedule(turn.now);
                 }
                 self.placement.set_tables(turn.now, index, first_voters, table);
             }
@@ -258,6 +271,7 @@ impl Replicator {
             self.submit(turn, group);
         }
         self.review_space(turn);
+        self.review_footprints(turn);
         self.expire_log(turn);
         self.review_health(turn);
         self.broadcast_status_if_changed(turn);
@@ -294,7 +308,12 @@ impl Replicator {
         let own =
             [self.placement.review_at, self.space.review_at, self.pacing.next_deadline(), self.cuts.next_deadline()];
         own.into_iter()
-            .chain([replica, self.heartbeats.next_deadline(), Some(self.health.next_deadline())])
+            .chain([
+                replica,
+                self.footprints.review_at,
+                self.heartbeats.next_deadline(),
+                Some(self.health.next_deadline()),
+            ])
             .flatten()
             .min()
     }

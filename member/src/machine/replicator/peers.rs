@@ -6,12 +6,13 @@
 //! | availability | `space.rs`, and every choice of a leader |
 //! | stand-ins, blocked groups | `space.rs` |
 //! | spare disk space and memory | the planner |
+//! | footprints and their limit | `footprints.rs` |
 //! | clocks | `clock.rs` |
 //! | digests | `digests.rs` |
 //! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
 //!
 //! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability or the blocked
-//!    groups change.
+//!    groups change. So is one with footprints that cannot wait.
 //! 2. It needs no disk, and travels with the heartbeats, so neither a slow disk nor bulk data delays it.
 //! 3. It counts until its link closes or [`STATUS_TIMEOUT`] passes. So a silent peer blocks no writes.
 
@@ -160,6 +161,12 @@ impl Replicator {
             self.on_peer_progress(turn.now, from, &replicas);
             turn.output(Output::Replicas { member: from, replicas });
         }
+        for report in status.footprints {
+            self.footprints.on_report(turn.now, report);
+        }
+        if let Some(limit) = status.footprint_limit {
+            self.footprints.on_peer_limit(turn.now, from, limit);
+        }
         self.on_peer_digests(turn, from, &status.digests);
         self.publish_availability(turn);
         self.on_health_report(turn, from, health);
@@ -215,6 +222,7 @@ impl Replicator {
     pub(super) fn broadcast_status_if_changed(&mut self, turn: &mut Turn<'_>) {
         if self.availability_of(self.node) != self.peers.sent_availability
             || self.space.blocked_groups != self.peers.sent_blocked_groups
+            || self.footprints.is_urgent
         {
             self.broadcast_status(turn);
         }
@@ -224,6 +232,7 @@ impl Replicator {
     pub(super) fn broadcast_status(&mut self, turn: &mut Turn<'_>) {
         self.peers.sent_availability = self.availability_of(self.node);
         self.peers.sent_blocked_groups.clone_from(&self.space.blocked_groups);
+        self.footprints.on_broadcast();
         let replicas = self.take_due_replicas(turn.now);
         let mut due_digests = self.take_due_digests(turn.now);
         for peer in self.links.keys() {
@@ -256,6 +265,8 @@ impl Replicator {
             stand_in_disks: self.peers.stand_ins_for(peer),
             spare_memory_bytes: self.space.spare_memory_bytes(),
             blocked_groups: self.space.blocked_groups.iter().map(|group| group.0).collect(),
+            footprints: self.footprints.reports(),
+            footprint_limit: self.footprints.own_limit,
         }
     }
 

@@ -193,9 +193,13 @@ impl State {
 
         self.review_hosting(turn);
         self.coordinate(turn);
+        let has_data_groups = self.system().tables.placement.has_data_groups();
         for id in [FIRST_GROUP].into_iter().chain(std::mem::take(&mut self.touched)) {
             if let Err(fatal) = self.run(turn, id, |group, _| group.end_turn()) {
                 return self.fail(fatal);
+            }
+            if has_data_groups {
+                self.groups.get_mut(&id).expect("the group is open").report_footprint(turn);
             }
         }
         // `run` has marked the groups again.

@@ -16,6 +16,7 @@ use triune_transport::{GroupId, Nanos};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::limits::footprint::{Footprint, FootprintLimit};
 use crate::placement::Stripe;
 use crate::store::status::Status;
 use crate::store::{
@@ -110,6 +111,8 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn report(&self, status: &mut Status);
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
+    fn footprint(&self) -> Option<Footprint>;
+    fn footprint_limit(&self) -> Option<FootprintLimit>;
     fn stored_bytes(&self) -> u64;
     fn memory_bytes(&self) -> u64;
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
@@ -229,6 +232,14 @@ impl<E: Engine> Instance for E {
 
     fn quota_bytes(&self) -> u64 {
         (E::CAPABILITIES.quota_bytes)(self)
+    }
+
+    fn footprint(&self) -> Option<Footprint> {
+        (E::CAPABILITIES.footprint)(self)
+    }
+
+    fn footprint_limit(&self) -> Option<FootprintLimit> {
+        (E::CAPABILITIES.footprint_limit)(self)
     }
 
     fn stored_bytes(&self) -> u64 {

@@ -19,6 +19,7 @@ use super::instance::{Instance, Loaded, Outbox};
 use crate::error::{AuthError, RequestError};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
+use crate::limits::footprint::{Footprint, FootprintLimit};
 use crate::placement::Stripe;
 use crate::store::status::Status;
 use crate::store::{
@@ -219,6 +220,14 @@ impl Stores {
 
     pub(crate) fn quota_bytes(&self) -> u64 {
         self.all().map(Instance::quota_bytes).sum()
+    }
+
+    pub(crate) fn footprint(&self) -> Option<Footprint> {
+        self.all().find_map(Instance::footprint)
+    }
+
+    pub(crate) fn footprint_limit(&self) -> Option<FootprintLimit> {
+        self.all().find_map(Instance::footprint_limit)
     }
 
     pub(crate) fn stored_bytes(&self) -> u64 {

@@ -34,6 +34,8 @@ struct Holder<'a> {
     after: KeyspaceSize,
     /// The most that they take on the way.
     peak_bytes: u64,
+    /// The most that they take between two moves. `maxmemory` does not count the second copy of a moving range.
+    settled_peak_bytes: u64,
 }
 
 impl<'a> Migration<'a> {
@@ -64,6 +66,9 @@ impl<'a> Migration<'a> {
             *slots_left -= count;
             migration.change(span.group().0, moved, u64::saturating_add);
             migration.change(source, moved, u64::saturating_sub);
+            for holder in &mut migration.members {
+                holder.settled_peak_bytes = holder.settled_peak_bytes.max(holder.after.bytes);
+            }
         }
         migration
     }
@@ -112,13 +117,16 @@ impl<'a> Migration<'a> {
     }
 
     fn shortage_of(&self, holder: &Holder<'_>) -> Option<String> {
-        let Holder { member, before, after, peak_bytes } = holder;
+        let Holder { member, before, after, peak_bytes, settled_peak_bytes } = holder;
         let polled = self.poll_of(&member.name);
 
         let maxmemory = polled.and_then(|polled| Some(polled.cache.as_ref()?.maxmemory)).unwrap_or(0);
+        // A cache that evicts is always full, so it could not grow if it had to keep every key on the way.
+        let evictable_bytes = polled.and_then(|polled| Some(polled.cache.as_ref()?.evictable_bytes)).unwrap_or(0);
+        let needed_bytes = after.bytes.max(settled_peak_bytes.saturating_sub(evictable_bytes));
         // A member that is above its limit may still give keys away.
-        if maxmemory > 0 && after.bytes > maxmemory.max(before.bytes) {
-            let [needed, limit] = [after.bytes, maxmemory].map(size);
+        if maxmemory > 0 && needed_bytes > maxmemory.max(before.bytes) {
+            let [needed, limit] = [needed_bytes, maxmemory].map(size);
             return Some(format!("they need {needed}, but its maxmemory is {limit}; raise that, or delete keys"));
         }
 
@@ -173,7 +181,13 @@ impl<'a> Migration<'a> {
 
 impl<'a> Holder<'a> {
     fn new(member: &'a MemberLoad) -> Self {
-        Self { member, before: KeyspaceSize::default(), after: KeyspaceSize::default(), peak_bytes: 0 }
+        Self {
+            member,
+            before: KeyspaceSize::default(),
+            after: KeyspaceSize::default(),
+            peak_bytes: 0,
+            settled_peak_bytes: 0,
+        }
     }
 }
 
@@ -354,6 +368,16 @@ mod tests {
         cluster.survey(5).maxmemory = 12 << 20;
         let rejection = cluster.rejection(&halves(), &gathered());
         assert!(rejection.contains("on m5: they need 16 MiB, but its maxmemory is 12 MiB"), "{rejection}");
+    }
+
+    #[test]
+    fn the_keys_must_fit_between_two_moves_unless_they_can_be_evicted() {
+        let swapped = gathered().with(Span::new(0..=8191, GroupId(2001))).with(Span::new(8192..=16383, GroupId(2000)));
+        let mut cluster = Cluster::new(&halves());
+        cluster.survey(5).maxmemory = 12 << 20;
+        assert!(cluster.rejection(&halves(), &swapped).contains("on m5: they need 16 MiB"));
+        cluster.survey(5).evictable_bytes = 8 << 20;
+        assert_eq!(cluster.rejection(&halves(), &swapped), "");
     }
 
     #[test]

@@ -29,6 +29,7 @@ mod false_hints;
 mod faults;
 mod listeners;
 mod machines;
+mod memory;
 mod moves;
 mod operators;
 mod restored;
@@ -62,6 +63,8 @@ use self::divergence::Divergence;
 pub use self::divergence::OF_DIVERGENCE;
 use self::listeners::Listeners;
 pub use self::listeners::OF_LISTENERS;
+use self::memory::Filler;
+pub use self::memory::OF_MEMORY;
 use self::moves::Moves;
 pub use self::moves::OF_MOVES;
 pub use self::restored::OF_RESTORES;
@@ -278,6 +281,7 @@ struct Simulation {
     redis: RedisClients,
     listeners: Listeners,
     signals: Signals,
+    filler: Filler,
     scripts: ScriptClients,
     /// Set if this seed spreads cache slots over the groups.
     spanning: Option<SpanningClients>,
@@ -372,7 +376,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
     // Five members take more steps for the same time, and a move takes seconds.
     let result = if only_slots {
-        world.live_with_slots(steps_max)
+        world.live_with_slots(steps_max, seed.is_multiple_of(4))
     } else {
         world.live(if is_placed { 3 * steps_max } else { steps_max })
     };
@@ -434,6 +438,7 @@ impl Simulation {
             redis: RedisClients::default(),
             listeners: Listeners::default(),
             signals: Signals::new(&rng),
+            filler: Filler::default(),
             scripts: ScriptClients::new(&rng),
             queue: QueueClients::new(&rng, awaits_data),
             cleanup: CleanupClients::new(&rng, pinned),

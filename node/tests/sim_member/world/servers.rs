@@ -68,6 +68,7 @@ impl Simulation {
         self.listeners.closed(|(member, _)| *member == n, &mut self.counters);
         self.scripts.closed(|(member, _)| *member == n, &mut self.counters);
         self.signals.closed(|(member, _)| *member == n);
+        self.filler.closed(|(member, _)| *member == n);
         self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
 
@@ -161,6 +162,7 @@ impl Simulation {
         self.listeners.closed(|socket| *socket == (n, id), &mut self.counters);
         self.scripts.closed(|socket| *socket == (n, id), &mut self.counters);
         self.signals.closed(|socket| *socket == (n, id));
+        self.filler.closed(|socket| *socket == (n, id));
         self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
         self.tell_server(n, Input::Closed(id));
     }
@@ -273,6 +275,7 @@ impl Simulation {
         }
         self.scripts.receive((n, id), &bytes, &mut self.counters)?;
         self.signals.receive((n, id), &bytes);
+        self.filler.receive((n, id), &bytes);
         let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
         let is_done = self.listeners.receive((n, id), &bytes, self.now, &mut self.counters)?;
         match if is_answered.transpose()? == Some(true) || is_done { Flow::Finish } else { flow } {

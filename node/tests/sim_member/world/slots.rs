@@ -180,8 +180,8 @@ pub(super) fn draw_swarm(rng: &mut Rng) -> Swarm {
 }
 
 impl Simulation {
-    /// Runs a short seed, with at least `steps` steps under faults.
-    pub(super) fn live_with_slots(&mut self, steps: u64) -> Result<(), String> {
+    /// Runs a short seed, with at least `steps` steps under faults. If it `fills_memory`, that is its last phase.
+    pub(super) fn live_with_slots(&mut self, steps: u64, fills_memory: bool) -> Result<(), String> {
         self.place_slots()?;
 
         for event in [Ev::SpanningClient, Ev::RedisClient, Ev::Listener, Ev::Signals, Ev::ScriptClient] {
@@ -209,6 +209,10 @@ impl Simulation {
             self.let_pass(CALM_FOR)?;
             self.move_with_subscribers(&Vec::from_iter(self.servers.keys().copied()))?;
         }
+        if fills_memory {
+            self.slowdown = 30;
+            self.end_changes()?;
+        }
 
         (self.stopped, self.slowdown) = (true, 1);
         self.await_redis_clients()?;
@@ -217,7 +221,8 @@ impl Simulation {
         for member in self.nodes.iter().flat_map(|node| &node.member) {
             member.check_invariants();
         }
-        self.scripts.judge(&mut self.counters)
+        self.scripts.judge(&mut self.counters)?;
+        if fills_memory { self.fill_memory() } else { Ok(()) }
     }
 
     /// Returns the result that a member's server gets for a request. A crash rarely falls between the commit of a forwarded

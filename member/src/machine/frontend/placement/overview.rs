@@ -126,11 +126,15 @@ impl Overview<'_> {
         for host in self.hosts.iter().filter(|host| is_new(host.disk)) {
             let coming = self.data.iter().filter(|other| other.incoming.contains(&host.disk));
             let disk = coming.clone().map(|other| other.bytes).fold(host.spare_bytes, u64::saturating_sub);
+            let pinned = coming.clone().map(|other| other.pinned_bytes);
+            let footprint = pinned.fold(host.spare_footprint_bytes, u64::saturating_sub);
             let memory = coming.map(|other| other.memory_bytes).fold(host.spare_memory_bytes, u64::saturating_sub);
             let (resource, needed, spare) = if disk < group.bytes {
                 ("disk space", group.bytes, disk)
             } else if memory < group.memory_bytes {
                 ("memory", group.memory_bytes, memory)
+            } else if footprint < group.pinned_bytes {
+                ("--maxmemory", group.pinned_bytes, footprint)
             } else {
                 continue;
             };
@@ -164,7 +168,10 @@ impl Overview<'_> {
                 format!("group {id} needs {} members; add one first", group.target.len())
             } else if after.contains(&record.node()) && plan.lacks_memory_for(group) {
                 let mib = group.memory_bytes.div_ceil(MIB);
-                format!("no other member has memory for group {id} ({mib} MiB); add one first, or delete data")
+                format!(
+                    "no other member has memory for group {id} ({mib} MiB) within its --memory-budget and its \
+                     --maxmemory; add one first, or delete data"
+                )
             } else if after.contains(&record.node()) {
                 format!(
                     "no other member has disk space for group {id} ({} bytes); add one first, or free space",
@@ -190,10 +197,14 @@ impl Overview<'_> {
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
+            let has_dead_voter = group.target.iter().filter_map(host).any(|host| host.state == HostState::Dead);
             return if planned.contains(&group.id) {
                 Some(Wait::Turn)
+            } else if must_go {
+                Some(self.shortage_for(group))
             } else {
-                must_go.then(|| self.shortage_for(group))
+                // A dead voter may have no successor for other reasons, as in a cluster of three.
+                (has_dead_voter && self.shortage_for(group) == Wait::Memory).then_some(Wait::Memory)
             };
         }
         if !has_leader {

@@ -182,6 +182,7 @@ impl Group {
             ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
             ToGroup::Role(role) => self.on_role(turn, role),
             ToGroup::Following(is_following) => self.notice(Notice::Following(is_following)),
+            ToGroup::Allowance(allowance) => self.notice(Notice::Allowance(allowance)),
             ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
             ToGroup::Dropped(id) => self.conclude(id),
             ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),

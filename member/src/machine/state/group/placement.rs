@@ -15,7 +15,9 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{ConfigSettled, ControlOp, Probe};
 use crate::ids::is_data_group;
-use crate::machine::queues::{GossipUpdate, ReplicaSize, ToFrontend, ToPipeline, Turn};
+use crate::limits::footprint::FootprintLimit;
+use crate::machine::peer_status::GroupFootprint;
+use crate::machine::queues::{GossipUpdate, ReplicaSize, ToFrontend, ToPipeline, ToReplicator, Turn};
 use crate::placement::Row;
 
 /// A group's local placement state.
@@ -32,6 +34,9 @@ pub(crate) struct Moving {
     last_step: Option<(MoveStep, Nanos)>,
     /// The size of the replica, as last reported to the frontend.
     reported_size: Option<ReplicaSize>,
+    /// The footprint and, in group 0, the member's limit, as last reported to the replicator.
+    reported_footprint: Option<GroupFootprint>,
+    reported_limit: Option<FootprintLimit>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +97,25 @@ impl Group {
         if self.moving.reported_size != Some(size) {
             self.moving.reported_size = Some(size);
             turn.queues.frontend.push_back(ToFrontend::Report(self.id, GossipUpdate::Size(size)));
+        }
+    }
+
+    /// Passes a leader's footprint on to the replicator if it has changed, and in group 0 the member's limit too.
+    pub(in super::super) fn report_footprint(&mut self, turn: &mut Turn<'_>) {
+        if !is_data_group(self.id)
+            && let Some(limit) = self.stores.footprint_limit()
+            && self.moving.reported_limit != Some(limit)
+        {
+            self.moving.reported_limit = Some(limit);
+            turn.queues.replicator.push_back(ToReplicator::FootprintLimit(limit));
+        }
+
+        let footprint = if self.established { self.stores.footprint() } else { None };
+        let report =
+            footprint.map(|footprint| GroupFootprint { group: self.id.0, epoch: self.role.epoch.0, footprint });
+        if self.moving.reported_footprint != report {
+            self.moving.reported_footprint = report;
+            turn.queues.replicator.push_back(ToReplicator::Footprint(self.id, report));
         }
     }
 

@@ -216,6 +216,9 @@ impl<'a> Session<'a> {
         if self.mode == Mode::Cluster && command.name == "select" {
             return Err(Error::new("ERR SELECT is not allowed in cluster mode"));
         }
+        if self.mode == Mode::Cluster && command.name == "flushall" {
+            return Err(Error::new("ERR FLUSHALL is not allowed from scripts in cluster mode, use FLUSHDB"));
+        }
         if command.stream_read(args).is_some() && command.may_block(args) {
             return Err(format!("ERR {} command is not allowed with BLOCK option from scripts", command.name).into());
         }

@@ -20,7 +20,7 @@ use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, SentPipeline, Stage, Stop};
 use super::reordering::is_reorderable;
-use super::route::{Route, has_effect, is_redirected, locate, slot_of};
+use super::route::{Route, flushes_own_database, has_effect, is_redirected, locate, slot_of};
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES};
 use crate::model::partition::SlotMap;
@@ -172,6 +172,9 @@ impl Clients {
         let group = match locate(&self.router.layout.map, conn.db, command, args) {
             // A commit that has begun keeps its path, even if its keys have since moved into one group.
             _ if conn.pending.is_commit() => return self.commit_alone(conn, args),
+            Ok(group) if flushes_own_database(conn.client.mode, command) => {
+                return self.flush_all(conn, vec![group], args);
+            }
             // `MGET` and its like are divided among the groups, as in a transaction.
             Err(_) if command.args_per_key().is_some() => return self.commit_across_groups(conn, args),
             // A command on all keys, such as `KEYS`, visits each group.
@@ -477,6 +480,7 @@ pub(super) fn batchable(conn: &Connection, route: Route, args: &[&[u8]]) -> Opti
     Command::resolve(args).ok().filter(|command| {
         Route::of(command, conn.client.mode) == route
             && !command.may_block(args)
+            && !flushes_own_database(conn.client.mode, command)
             && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
     })

@@ -46,6 +46,11 @@ pub(super) fn is_redirected(command: &Command) -> bool {
     !matches!(command.name, "ssubscribe" | "sunsubscribe")
 }
 
+/// Whether the command is `FLUSHALL` on the cluster port. That port has one database, so it runs as `FLUSHDB`.
+pub(super) fn flushes_own_database(mode: Mode, command: &Command) -> bool {
+    mode == Mode::Cluster && command.name == "flushall"
+}
+
 /// The group in which a command runs while `db` is selected. Fails if it needs several.
 #[inline]
 pub(super) fn locate(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {

@@ -342,8 +342,11 @@ const NEW_KEYS_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
+    use triune_transport::GroupId;
+
     use super::*;
     use crate::model::keyspace::Access;
+    use crate::model::partition::Span;
 
     #[test]
     fn a_stream_that_falls_behind_fails_instead_of_growing() {
@@ -354,6 +357,16 @@ mod tests {
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
         assert_eq!(keyspace.accounting.export_stream.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, ExportPhase::Final), None);
+    }
+
+    #[test]
+    fn a_flush_of_another_large_database_does_not_end_the_stream() {
+        let mut keyspace = Keyspace::new(1);
+        (0..5_000_u16).for_each(|key| keyspace.view(1, 0, Access::Write).set(&key.to_be_bytes(), b"", None));
+        keyspace.begin_export(7, SlotSet::of_span(0, Span::new(0..=99, GroupId(0))));
+        assert!(keyspace.clears_lazily(1));
+        keyspace.view(1, 0, Access::Write).clear();
+        assert!(keyspace.export(7, 0, ExportPhase::Final).is_some());
     }
 
     #[test]

@@ -682,7 +682,7 @@ impl View<'_> {
         let keyspace = &mut *self.keyspace;
         keyspace.invalidate_all();
         // A copy to another group learns of deletions key by key. It would miss these, so it must restart.
-        keyspace.end_export();
+        keyspace.accounting.export_stream.take_if(|export_stream| export_stream.slots.has_part_of(db));
         let accounting = &mut keyspace.accounting;
         let table = mem::replace(&mut keyspace.databases[db], Table::new());
         let bytes = accounting.database_bytes[db];

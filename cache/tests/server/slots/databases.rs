@@ -106,6 +106,21 @@ fn flushall_covers_all_databases_only_on_the_standalone_port() {
 }
 
 #[test]
+fn flushall_on_the_cluster_port_spares_the_other_databases_after_a_gather() {
+    let (mut sim, sharded, other) = start();
+    move_all(&mut sim, 0);
+    for commands in ["FLUSHALL", "PING;DBSIZE;FLUSHALL ASYNC", "MULTI;FLUSHALL;EXEC"] {
+        assert_eq!(sim.call(sharded, "SET a 1"), "+OK");
+        for member in 0..3 {
+            let conn = sim.connect(member, Mode::Cluster);
+            sim.call(conn, commands);
+            sim.call(conn, "EVAL \"return redis.call('flushall')\" 0");
+        }
+        assert_eq!([sharded, other].map(|conn| sim.call(conn, "DBSIZE")), [":0", ":3"], "{commands}");
+    }
+}
+
+#[test]
 fn writes_to_both_kinds_of_database_share_an_entry_of_group_0() {
     let (mut sim, ..) = start();
     let conns = [1, 8, 1, 8].map(|db| {

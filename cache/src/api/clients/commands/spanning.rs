@@ -57,14 +57,19 @@ impl Clients {
     }
 
     /// `FLUSHALL`. The standalone port also covers the other databases, which are in group 0.
-    fn flush_all(&mut self, conn: &mut Connection, mut groups: Vec<GroupId>, args: &[&[u8]]) -> Result<(), Stop> {
+    pub(crate) fn flush_all(
+        &mut self,
+        conn: &mut Connection,
+        mut groups: Vec<GroupId>,
+        args: &[&[u8]],
+    ) -> Result<(), Stop> {
         let mut args = args.to_vec();
         if conn.client.mode == Mode::Standalone {
+            // Group 0 comes last. A move of slots restarts the command, which must not delete new jobs there.
             groups.retain(|group| *group != FIRST_GROUP);
-            groups.insert(0, FIRST_GROUP);
-        } else if conn.db == self.router.layout.map.database() {
-            // If this member leads group 0 and that has slots, a cluster client must not delete the other databases.
-            args.splice(..1, [&b"flushdb"[..]]);
+            groups.push(FIRST_GROUP);
+        } else {
+            args[0] = b"flushdb";
         }
         self.call_groups(conn, &groups, &args)?;
         conn.reply().ok();

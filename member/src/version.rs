@@ -17,7 +17,7 @@ pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
     /// The lowest version that this binary understands. Development builds with other formats used the numbers below.
-    pub const OLDEST: Self = Self(33);
+    pub const OLDEST: Self = Self(34);
     /// The highest version that this binary understands.
     pub const NEWEST: Self = Self::OLDEST;
     /// A version that no release has. With it, a test of a rolling upgrade lets this binary act as its successor.

@@ -1,7 +1,7 @@
 //! One cluster's directory in a bucket, and the envelope of each object in it.
 //!
 //! ```text
-//! │ "TRIUNEA3" │ 1 if encrypted, u8 │ body │ crc32c of the key and all before, u32 little-endian │
+//! │ "TRIUNEA4" │ 1 if encrypted, u8 │ body │ crc32c of the key and all before, u32 little-endian │
 //! ```
 //! The checksum covers the stored body, so a corrupt object can be distinguished from a wrong identity. It also covers
 //! the key, so a misplaced object is detected. Only entries and base snapshots are encrypted. The others contain no
@@ -226,8 +226,8 @@ pub(super) const OBJECT_BYTES: usize = if cfg!(test) { 1 << 10 } else { 8 << 20 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 const DIR_PREFIX: &str = "cluster-";
 const PROBE: &str = "probe";
-const MAGIC: &[u8] = b"TRIUNEA3";
+const MAGIC: &[u8] = b"TRIUNEA4";
 /// Development builds with other formats wrote these.
-const OLDER_MAGICS: [&[u8]; 2] = [b"TRIUNEA1", b"TRIUNEA2"];
+const OLDER_MAGICS: [&[u8]; 3] = [b"TRIUNEA1", b"TRIUNEA2", b"TRIUNEA3"];
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;

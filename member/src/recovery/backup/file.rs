@@ -245,5 +245,5 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
 
 const BATCH_BYTES: usize = 16 << 20;
 /// The character after [`Header::MAGIC`]. A file with a lower digit is rejected.
-const VERSION: u8 = b'7';
+const VERSION: u8 = b'8';
 const LENGTH_BYTES: usize = 8;

@@ -51,13 +51,25 @@ fn an_inquiry_that_comes_after_the_receipt_has_expired_does_not_deny_the_write()
 fn a_receipt_has_a_large_popped_element_but_no_large_read_and_no_reply_that_differs_between_replicas() {
     let replica = &mut Replica::default();
     replica.run("SETRANGE a 2000000 x");
-    for (serial, commands, end) in [
-        (1, "INCR n;GET a", End::Unknown),
-        (2, "INCR n;OBJECT IDLETIME a", End::Unknown),
-        (3, "INCR n;GETDEL a", End::Complete),
-    ] {
-        write(replica, serial, commands);
-        assert_eq!(inquire(replica, serial, STAMP.now_ms).end, end, "{commands}");
+    write(replica, 1, "INCR n;GET a;INCR n");
+    let replies = inquire(replica, 1, STAMP.now_ms);
+    assert_eq!(readable(&replies.bytes), ":1 :2");
+    assert_eq!(replies.ends, [4, 4, 8]);
+
+    write(replica, 2, "INCR n;OBJECT IDLETIME a");
+    assert_eq!(inquire(replica, 2, STAMP.now_ms).end, End::Unknown);
+    write(replica, 3, "GETDEL a");
+    assert!(inquire(replica, 3, STAMP.now_ms).bytes.len() > 2_000_000);
+}
+
+#[test]
+fn under_a_memory_limit_a_receipt_has_a_popped_element_but_no_large_copy() {
+    let replica = &mut Replica::default();
+    replica.run(&format!("RPUSH jobs {} y", "x".repeat(50_000)));
+    for (serial, command, is_kept) in [(1, "LMOVE jobs jobs LEFT LEFT", false), (2, "LPOP jobs", true)] {
+        let write = forwarded(serial, Batch { bytes_max: 1 << 19, ..batch(command) });
+        replica.state.apply(&write, STAMP, ReplyPolicy::Discard);
+        assert!(replica.state.stats().used_bytes < 60_000, "{command}");
+        assert_eq!(inquire(replica, serial, STAMP.now_ms).bytes.len() > 50_000, is_kept, "{command}");
     }
-    assert_eq!(replica.run("GET n"), "$1 3");
 }

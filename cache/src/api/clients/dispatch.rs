@@ -37,6 +37,8 @@ impl Clients {
         // The parsed arguments borrow the input, while the handlers need the whole connection.
         let mut input = mem::take(&mut conn.input);
         let mut parser = mem::take(&mut conn.parser);
+        // The connection may have waited for something else since, such as an element, and the group may be back.
+        conn.overdue_input.retain(|(group, _)| !self.has_leader(*group));
         if conn.pending.overdue && !conn.pending.optional && conn.progress.is_ready() {
             conn.overdue_input.retain(|(group, _)| *group != conn.pending.group);
             conn.overdue_input.push((conn.pending.group, conn.received_bytes));

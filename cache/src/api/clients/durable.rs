@@ -36,6 +36,9 @@ impl Clients {
     /// Converts a result of the log into a [`Reply`], and gives it to the connection that waits for it.
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
+            if matches!(&result, DurableResult::Replies(replies) if replies.has_omissions()) {
+                return clients.close_in_doubt(conn);
+            }
             if let CommandKind::Transactions(units) = &mut conn.pending.kind {
                 let units = mem::take(units);
                 conn.pending.kind = CommandKind::Single;

@@ -86,7 +86,7 @@ struct PendingBatch {
 
 impl GroupCommit {
     /// Whether a command may share a request. A read that may be long would delay the others. A long write delays all
-    /// clients anyway.
+    /// clients anyway. This also excludes the reads whose replies no receipt can store, such as `SCAN`.
     pub(super) fn admits(command: &Command) -> bool {
         command.is_write() || command.is_quick() || command.flags.contains(Flags::FAST)
     }

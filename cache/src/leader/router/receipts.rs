@@ -25,7 +25,7 @@ use triune_transport::{GroupId, Nanos};
 use super::Router;
 use crate::messages::{DOUBT_WAIT, DurableRequest, DurableResult};
 use crate::store::durable::Receipt;
-use crate::{Batch, End};
+use crate::{Batch, End, Replies};
 
 /// The receipts that this member has in the data groups.
 #[derive(Debug, Default)]
@@ -42,6 +42,8 @@ pub(super) struct Receipts {
 struct Write {
     group: GroupId,
     receipt: Receipt,
+    /// Whether its key had a large receipt. That stays if this write stores none.
+    follows_large: bool,
     /// Set once its outcome is unknown.
     in_doubt_since: Option<Nanos>,
     /// The call of its inquiry in flight.
@@ -59,13 +61,14 @@ impl Router {
     /// Returns the receipt for the write `call`, which is about to be forwarded.
     pub(super) fn begin_write(&mut self, call: u64, group: GroupId) -> Receipt {
         let serial = self.next_number();
-        let key = match self.receipts.free.get_mut(&group).and_then(Vec::pop) {
+        let free = self.receipts.free.get_mut(&group).and_then(Vec::pop);
+        let follows_large = free.as_ref().is_some_and(|free| free.is_large);
+        let key = match free {
             Some(free) => free.key,
-            // It is longer than the key of a connection's scripts.
-            None => [self.settings.node.0, self.settings.seed, 0, serial].map(u64::to_be_bytes).concat().into(),
+            None => [self.settings.node.0, self.settings.seed, serial].map(u64::to_be_bytes).concat().into(),
         };
         let receipt = Receipt { key, serial, sent_ms: self.time.unix_ms };
-        let write = Write { group, receipt: receipt.clone(), in_doubt_since: None, inquiry: None };
+        let write = Write { group, receipt: receipt.clone(), follows_large, in_doubt_since: None, inquiry: None };
         self.receipts.writes.insert(call, write);
         receipt
     }
@@ -78,25 +81,25 @@ impl Router {
             let DurableResult::Replies(replies) = result else { return None };
             debug!(node = self.settings.node.0, call, end = ?replies.end, "a receipt has settled a forwarded write");
             self.end_write(call, replies.bytes_with_sections() > Receipt::SHORT_BYTES);
-            let result = match replies.end {
-                End::TryAgain => DurableResult::NotRun,
-                End::Unknown => DurableResult::Unknown,
-                _ => DurableResult::Replies(replies),
-            };
-            return Some((call, result));
+            let has_not_run = replies.end == End::TryAgain;
+            return Some((call, if has_not_run { DurableResult::NotRun } else { result_of(replies) }));
         }
 
         let Some(write) = self.receipts.writes.get_mut(&call) else { return Some((call, result)) };
-        let reply_bytes = match &result {
+        match result {
             DurableResult::Unknown => {
                 write.in_doubt_since = Some(self.time.now);
-                return None;
+                None
             }
-            DurableResult::Replies(replies) => replies.bytes_with_sections(),
-            _ => 0,
-        };
-        self.end_write(call, reply_bytes > Receipt::SHORT_BYTES);
-        Some((call, result))
+            DurableResult::Replies(replies) => {
+                self.end_write(call, replies.bytes_with_sections() > Receipt::SHORT_BYTES);
+                Some((call, result_of(replies)))
+            }
+            result => {
+                self.end_write(call, false);
+                Some((call, result))
+            }
+        }
     }
 
     /// Stops waiting for the outcome, if `call` is a forwarded write.
@@ -147,13 +150,21 @@ impl Router {
     }
 
     fn end_write(&mut self, call: u64, is_large: bool) {
-        let Some(Write { group, receipt, inquiry, .. }) = self.receipts.writes.remove(&call) else { return };
+        let Some(Write { group, receipt, follows_large, inquiry, .. }) = self.receipts.writes.remove(&call) else {
+            return;
+        };
+        let is_large = is_large || follows_large;
         self.receipts.free.entry(group).or_default().push(FreeKey { key: receipt.key, is_large });
         if let Some(inquiry) = inquiry {
             self.receipts.inquiries.remove(&inquiry);
             self.cancel(inquiry);
         }
     }
+}
+
+/// No connection gets [`End::Unknown`]. It has no replies, and so would look like a batch that has not run.
+fn result_of(replies: Replies) -> DurableResult {
+    if replies.end == End::Unknown { DurableResult::Unknown } else { DurableResult::Replies(replies) }
 }
 
 fn inquiry_for(receipt: Receipt) -> DurableRequest {

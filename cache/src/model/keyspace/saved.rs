@@ -10,7 +10,7 @@
 //! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
 //! them, and the garbage lists them for deletion by later flushes.
 //!
-//! `TABLES` counts the clients' databases and two hidden ones. Each is one hash table.
+//! `TABLES` counts the clients' databases and three hidden ones. Each is one hash table.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::Occupied;

@@ -101,7 +101,7 @@ impl Batch {
         self.commands.len() + self.watches.iter().map(|watch| watch.key.len()).sum::<usize>()
     }
 
-    /// The database that a number in this batch represents. Only scripts can reach the two hidden databases, which have
+    /// The database that a number in this batch represents. Only scripts can reach the hidden databases, which have
     /// the functions and the outcome of each connection's last script.
     pub(crate) fn database(&self, number: i64) -> Option<u8> {
         let db = u8::try_from(number).ok();
@@ -257,6 +257,12 @@ impl Replies {
     /// The size of the replies as the client gets them.
     pub(super) fn total_bytes(&self) -> usize {
         self.bytes.len() + self.splices.bytes()
+    }
+
+    /// Whether these replies come from a receipt that has left out some of them. Those are empty.
+    pub(crate) fn has_omissions(&self) -> bool {
+        let has_empty = self.ends.first() == Some(&0) || !self.ends.is_sorted_by(|before, end| before < end);
+        (has_empty && self.splices.bytes() == 0) || self.sections.iter().any(Self::has_omissions)
     }
 
     /// Like [`Self::total_bytes`], with the replies of all sections.

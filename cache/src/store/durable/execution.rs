@@ -45,6 +45,8 @@ pub struct BatchExecution {
     pub(super) needs_log: bool,
     /// Whether this member waits for the replies.
     has_client: bool,
+    /// Whether this replica computes the replies although another member waits for them.
+    keeps_replies: bool,
     /// Set from the start of a forwarded write to its end.
     receipt: Option<PendingReceipt>,
     /// Whether the replies may share large strings with the keyspace.
@@ -80,6 +82,8 @@ pub enum BatchOutcome {
 pub enum ReplyPolicy {
     /// A client waits at this member.
     Collect,
+    /// No client waits here, but one may ask for the replies later. Reads do not count as accesses.
+    Keep,
     /// No client waits here, so reads are skipped and the replies are empty.
     Discard,
 }
@@ -144,6 +148,7 @@ impl BatchExecution {
             has_begun: false,
             needs_log: false,
             has_client: reply_policy == ReplyPolicy::Collect,
+            keeps_replies: reply_policy == ReplyPolicy::Keep,
             receipt: None,
             makes_splices: false,
             replies,
@@ -240,7 +245,8 @@ impl BatchExecution {
             return Some(receipt.fence(keyspace, self.stamp.now_ms));
         }
         // A batch that only reads can run again.
-        self.receipt = self.batch.may_change_keyspace().then(|| PendingReceipt::new(*receipt));
+        let bytes_max = self.batch.keyspace_bytes_max();
+        self.receipt = self.batch.may_change_keyspace().then(|| PendingReceipt::new(*receipt, keyspace, bytes_max));
         None
     }
 
@@ -415,7 +421,8 @@ impl BatchExecution {
                 Verdict::Run => false,
                 Verdict::Reject => true,
                 Verdict::EndEarly => break,
-                // No write has run or can follow, so there is no need for a receipt.
+                // This is the first command, and it uses up the pipeline's share of the work limit, so the next one gets
+                // `EndEarly`. A batch in which no write runs needs no receipt.
                 Verdict::ReadAlone if !self.has_client || cost.work <= self.read_work_max => {
                     self.receipt = None;
                     false
@@ -457,10 +464,11 @@ impl BatchExecution {
                 }
             }
             self.end_reply(reply_start, call.is_some_and(|call| self.runs_everywhere(call.command)));
-            if let (Some(receipt), Some(call)) = (&mut self.receipt, call)
-                && !call.command.may_change_keyspace()
+            if let Some(receipt) = &mut self.receipt
+                && self.replies.end == End::Complete
             {
-                receipt.add_read(call.command, reply_bytes as usize);
+                let freed_bytes = bytes_before.saturating_sub(keyspace.used_bytes());
+                receipt.add_reply(call.map(|call| call.command), reply_bytes, freed_bytes);
             }
             self.batch.commands.advance(args.consumed);
         }
@@ -469,7 +477,7 @@ impl BatchExecution {
 
     /// Whether this replica computes the replies. Otherwise it skips the reads.
     fn wants_replies(&self) -> bool {
-        self.has_client || self.receipt.as_ref().is_some_and(PendingReceipt::needs_replies)
+        self.has_client || self.keeps_replies || self.receipt.as_ref().is_some_and(PendingReceipt::needs_replies)
     }
 
     /// Whether the command is invalid, or is a read that this replica skips.
@@ -559,7 +567,7 @@ impl BatchExecution {
         let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
         let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
         // The client's replica counts the access, and the hit or miss.
-        let is_for_receipt = may_skip && !self.has_client;
+        let is_for_other_member = may_skip && !self.has_client;
         let wants_replies = self.wants_replies();
         let fill_mode = self.fill_mode();
         let bytes_max = self.batch.keyspace_bytes_max();
@@ -581,7 +589,7 @@ impl BatchExecution {
             _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
-                keyspace.no_touch = self.batch.no_touch || is_for_receipt;
+                keyspace.no_touch = self.batch.no_touch || is_for_other_member;
                 keyspace.fill_mode = fill_mode;
                 keyspace.freshness = self.batch.freshness();
                 keyspace.set_local_read(may_skip || !self.has_begun);

@@ -432,7 +432,7 @@ impl Loader {
 
 impl Batch {
     /// The version of the commands' semantics. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 9;
+    pub const REVISION: u32 = 10;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {

@@ -16,14 +16,17 @@
 //! 1. A write runs at most once, and never after an inquiry has reported that it has not run.
 //! 2. A receipt outlasts every inquiry that may report its absence. Both times derive from [`Receipt::sent_ms`], so
 //!    this does not depend on the members' clocks.
-//! 3. Receipts are replicated state. Replies that can differ between replicas are left out, and so are very large ones.
+//! 3. Receipts are replicated state. If one reply can differ between replicas, all are left out. Such a command never
+//!    shares its batch with another connection.
+//! 4. A reply that takes too much memory is stored as an empty one, which closes only its own connection. A popped element
+//!    replaces the memory that it has freed, so it is kept even if the memory is full.
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::{End, ReadSet, Replies, WireReplies};
 use crate::model::command::Command;
-use crate::model::databases::RECEIPTS_DB;
+use crate::model::databases::FORWARDED_DB;
 use crate::model::keyspace::{Access, Keyspace};
 
 /// Names the receipt of a [`Batch`](super::Batch).
@@ -44,8 +47,12 @@ pub struct Receipt {
 #[derive(Debug)]
 pub(super) struct PendingReceipt {
     receipt: Receipt,
-    /// The size of the replies to reads so far.
-    read_bytes: usize,
+    /// For each reply so far, in all sections, whether it is stored.
+    is_kept: Vec<bool>,
+    /// The size of those that are.
+    kept_bytes: u64,
+    /// How much memory further replies may add.
+    spare_bytes: u64,
     /// False once a read has had a reply that cannot be stored.
     has_replies: bool,
 }
@@ -67,9 +74,12 @@ impl Receipt {
 
     /// Returns the result of an earlier batch with this receipt, or `None` if there was none.
     pub(super) fn earlier_result(&self, keyspace: &Keyspace) -> Option<Replies> {
-        let encoded = keyspace.stored(RECEIPTS_DB, &self.key)?.string().ok()?;
+        let encoded = self.encoded(keyspace)?;
         // This skips the replies. A protobuf number is a message with the field 1.
-        let serial = u64::decode(encoded).ok().filter(|serial| *serial >= self.serial)?;
+        let Ok(serial) = u64::decode(encoded) else { return Some(ended(End::Unknown)) };
+        if serial < self.serial {
+            return None;
+        }
         let replies = Stored::decode(encoded).ok().and_then(|stored| stored.replies);
         Some(replies.filter(|_| serial == self.serial).map_or_else(|| ended(End::Unknown), Replies::from))
     }
@@ -79,20 +89,29 @@ impl Receipt {
         // The write may have had a receipt that has expired.
         let is_late = now_ms.saturating_sub(self.sent_ms) >= RECEIPT_LIFETIME_MS;
         let replies = ended(if is_late { End::Unknown } else { End::TryAgain });
-        self.store(keyspace, now_ms, Some(&replies));
+        self.store(keyspace, now_ms, Some(replies.clone()));
         replies
     }
 
-    fn store(&self, keyspace: &mut Keyspace, now_ms: u64, replies: Option<&Replies>) {
-        let encoded = Stored { serial: self.serial, replies: replies.cloned().map(WireReplies::from) }.encode_to_vec();
+    fn encoded<'a>(&self, keyspace: &'a Keyspace) -> Option<&'a [u8]> {
+        keyspace.stored(FORWARDED_DB, &self.key)?.string().ok()
+    }
+
+    fn store(&self, keyspace: &mut Keyspace, now_ms: u64, replies: Option<Replies>) {
+        let encoded = Stored { serial: self.serial, replies: replies.map(WireReplies::from) }.encode_to_vec();
         let deadline_ms = self.sent_ms.clamp(now_ms, now_ms + AHEAD_MS_MAX) + RECEIPT_LIFETIME_MS;
-        keyspace.view(RECEIPTS_DB, now_ms, Access::Write).set(&self.key, &encoded, Some(deadline_ms));
+        keyspace.view(FORWARDED_DB, now_ms, Access::Write).set(&self.key, &encoded, Some(deadline_ms));
     }
 }
 
 impl PendingReceipt {
-    pub(super) const fn new(receipt: Receipt) -> Self {
-        Self { receipt, read_bytes: 0, has_replies: true }
+    /// `bytes_max` is the memory limit of the keyspace, or 0 for none.
+    pub(super) fn new(receipt: Receipt, keyspace: &Keyspace, bytes_max: u64) -> Self {
+        let total_bytes_max = if bytes_max == 0 { TOTAL_BYTES_MAX } else { TOTAL_BYTES_MAX.min(bytes_max / 16) };
+        let replaced_bytes = receipt.encoded(keyspace).map_or(0, <[u8]>::len) as u64;
+        let other_bytes = keyspace.database_bytes(FORWARDED_DB).saturating_sub(replaced_bytes);
+        let spare_bytes = total_bytes_max.saturating_sub(other_bytes).max(Receipt::SHORT_BYTES as u64);
+        Self { receipt, is_kept: Vec::new(), kept_bytes: 0, spare_bytes, has_replies: true }
     }
 
     /// Whether the replica must compute the replies, even if no client waits there.
@@ -100,19 +119,45 @@ impl PendingReceipt {
         self.has_replies
     }
 
-    /// Records a command that changes nothing, and the size of its reply.
-    pub(super) fn add_read(&mut self, command: &Command, reply_bytes: usize) {
-        self.read_bytes += reply_bytes;
-        self.has_replies &= self.read_bytes <= READ_BYTES_MAX && !reveals_storage(command);
+    /// Records the next reply, and the memory that its command has freed. `command` is `None` if it is invalid.
+    pub(super) fn add_reply(&mut self, command: Option<&Command>, reply_bytes: u64, freed_bytes: u64) {
+        self.has_replies &= !command.is_some_and(reveals_storage);
+        let added_bytes = reply_bytes.saturating_sub(freed_bytes);
+        let has_capacity = added_bytes <= self.spare_bytes.clamp(SHORT_REPLY_BYTES, COPY_BYTES_MAX)
+            && self.kept_bytes + reply_bytes <= REPLY_BYTES_MAX;
+        let is_kept = reply_bytes <= SHORT_REPLY_BYTES || has_capacity;
+        if is_kept {
+            self.kept_bytes += reply_bytes;
+            self.spare_bytes = self.spare_bytes.saturating_sub(added_bytes);
+        }
+        self.is_kept.push(is_kept);
     }
 
     /// Stores the receipt of a batch that has ended.
     pub(super) fn store(self, keyspace: &mut Keyspace, now_ms: u64, replies: &Replies) {
-        let bytes = replies.bytes_with_sections();
-        let has_capacity = bytes <= REPLY_BYTES_MAX && keyspace.database_bytes(RECEIPTS_DB) < TOTAL_BYTES_MAX;
-        let keeps_replies = self.has_replies && (bytes <= Receipt::SHORT_BYTES || has_capacity);
-        self.receipt.store(keyspace, now_ms, keeps_replies.then_some(replies));
+        let kept = self.has_replies.then(|| copy_kept(replies, &mut self.is_kept.into_iter()));
+        self.receipt.store(keyspace, now_ms, kept);
     }
+}
+
+/// Copies the replies, with an empty one in place of each that is not kept.
+fn copy_kept(replies: &Replies, is_kept: &mut impl Iterator<Item = bool>) -> Replies {
+    let mut kept = ended(replies.end);
+    let mut rest = replies.bytes.as_slice();
+    let mut start = 0;
+    for (&end, is_kept) in replies.ends.iter().zip(&mut *is_kept) {
+        let (reply, later) = rest.split_at(end - start);
+        if is_kept {
+            kept.bytes.extend_from_slice(reply);
+        }
+        kept.ends.push(kept.bytes.len());
+        rest = later;
+        start = end;
+    }
+    // This is the request to send in place of a command that has blocked.
+    kept.bytes.extend_from_slice(rest);
+    kept.sections = replies.sections.iter().map(|section| copy_kept(section, is_kept)).collect();
+    kept
 }
 
 fn ended(end: End) -> Replies {
@@ -128,11 +173,13 @@ fn reveals_storage(command: &Command) -> bool {
 // These limits decide what an entry stores, so they are part of the log format.
 /// How long a receipt is kept. It outlasts every attempt at a script, even if the members' clocks differ by a minute.
 pub(crate) const RECEIPT_LIFETIME_MS: u64 = 2 * ReadSet::AGE_MS_MAX;
-/// The replies to reads are new copies of keys, and count towards `maxmemory`. Those to pops replace what they remove.
-const READ_BYTES_MAX: usize = 1 << 20;
+/// A reply up to this size is always kept. It covers numbers, statuses and most errors.
+const SHORT_REPLY_BYTES: u64 = 128;
+/// How much memory one reply may add. Those of `GET` and `LMOVE` are copies of what stays in the keyspace.
+const COPY_BYTES_MAX: u64 = 1 << 20;
 /// A receipt must fit into a string.
-const REPLY_BYTES_MAX: usize = 32 << 20;
-/// Once the receipts of a group have this size, new ones hold only short replies. Scripts use at most half of it for theirs.
-const TOTAL_BYTES_MAX: u64 = 128 << 20;
+const REPLY_BYTES_MAX: u64 = 32 << 20;
+/// Once the receipts of a group have this size, or a sixteenth of its memory limit, new ones hold only short copies.
+const TOTAL_BYTES_MAX: u64 = 64 << 20;
 /// How far a sender's clock can prolong a receipt. No sender waits for nearly as long.
 const AHEAD_MS_MAX: u64 = 24 * 60 * 60 * 1000;

@@ -36,11 +36,18 @@ pub(super) struct PreparedLocks {
     digest: u64,
     /// The IDs whose rows must be written or deleted.
     changed: BTreeSet<u64>,
-    /// The results of the last commits, oldest first. A coordinator gets them here if recovery has committed before it, or
-    /// if the leader that applied its commit has failed to respond. They are not in the rows.
-    results: VecDeque<(Committed, Vec<StepResult>)>,
-    /// The memory of `results`.
-    result_bytes: usize,
+    /// The results of the commits that recovery has made. Their coordinators have yet to ask for them.
+    recovered: KeptResults,
+    /// The results of the coordinators' own commits. One asks again only if the leader has failed to respond, so these
+    /// must not displace the others.
+    answered: KeptResults,
+}
+
+/// The results of recent commits, oldest first. They are not in the rows.
+#[derive(Debug, Default)]
+struct KeptResults {
+    commits: VecDeque<(Committed, Vec<StepResult>)>,
+    bytes: usize,
 }
 
 /// A row of [`TABLE`], under the transaction's ID. The row with the empty key has the last serial.
@@ -59,6 +66,7 @@ pub(super) struct Prepared {
 pub(super) struct Committed {
     pub(super) id: u64,
     pub(super) voted_at_ms: u64,
+    pub(super) is_from_coordinator: bool,
 }
 
 impl PreparedLocks {
@@ -118,9 +126,8 @@ impl PreparedLocks {
         self.changed.insert(id);
 
         // Drop results that no coordinator will request any more.
-        while self.results.front().is_some_and(|(first, _)| now_ms.saturating_sub(first.voted_at_ms) >= RESULT_MS_MAX) {
-            self.drop_oldest_results();
-        }
+        self.recovered.expire(now_ms);
+        self.answered.expire(now_ms);
         self.last_serial
     }
 
@@ -137,25 +144,17 @@ impl PreparedLocks {
     /// Keeps results for their coordinator, in place of the oldest ones. A coordinator that misses them reports that it does
     /// not know the outcome.
     pub(super) fn keep_results(&mut self, committed: Committed, results: &[StepResult]) {
-        while self.results.len() >= TRANSACTIONS_MAX || self.result_bytes > RESULT_BYTES_MAX {
-            self.drop_oldest_results();
-        }
-        let bytes = bytes_of(results);
-        if bytes <= BYTES_MAX {
-            self.result_bytes += bytes;
-            self.results.push_back((committed, results.to_vec()));
+        if committed.is_from_coordinator {
+            self.answered.push(committed, results, ANSWERED_BYTES_MAX);
+        } else {
+            self.recovered.push(committed, results, BYTES_MAX);
         }
     }
 
     /// O(commits).
     pub(super) fn results_of(&self, id: u64) -> Option<Vec<StepResult>> {
-        self.results.iter().rfind(|(committed, _)| committed.id == id).map(|(_, results)| results.clone())
-    }
-
-    fn drop_oldest_results(&mut self) {
-        if let Some((_, results)) = self.results.pop_front() {
-            self.result_bytes -= bytes_of(&results);
-        }
+        let mut commits = self.answered.commits.iter().chain(&self.recovered.commits);
+        commits.rfind(|(committed, _)| committed.id == id).map(|(_, results)| results.clone())
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
@@ -207,6 +206,32 @@ impl PreparedLocks {
     }
 }
 
+impl KeptResults {
+    /// `bytes_max` limits the memory apart from the new results.
+    fn push(&mut self, committed: Committed, results: &[StepResult], bytes_max: usize) {
+        while self.commits.len() >= TRANSACTIONS_MAX || self.bytes > bytes_max {
+            self.drop_oldest();
+        }
+        let bytes = bytes_of(results);
+        if bytes <= BYTES_MAX {
+            self.bytes += bytes;
+            self.commits.push_back((committed, results.to_vec()));
+        }
+    }
+
+    fn expire(&mut self, now_ms: u64) {
+        while self.commits.front().is_some_and(|(first, _)| now_ms.saturating_sub(first.voted_at_ms) >= RESULT_MS_MAX) {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        if let Some((_, results)) = self.commits.pop_front() {
+            self.bytes -= bytes_of(&results);
+        }
+    }
+}
+
 impl Prepared {
     const fn hash(&self, id: u64) -> u64 {
         Rng::new(id ^ self.serial).draw()
@@ -223,5 +248,5 @@ const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
 /// How long results wait for their coordinator. It is longer than a coordinator retries its commit.
 const RESULT_MS_MAX: u64 = 30_000;
-/// The memory of the results that are kept, apart from the newest.
-const RESULT_BYTES_MAX: usize = 8 << 20;
+/// The memory of [`PreparedLocks::answered`], apart from the newest results.
+const ANSWERED_BYTES_MAX: usize = 8 << 20;

@@ -151,6 +151,31 @@ fn a_follower_has_the_results_of_a_commit_that_the_coordinator_repeats() {
 }
 
 #[test]
+fn later_commits_do_not_displace_the_results_that_recovery_keeps() {
+    let mut replica = Replica::with_prepared_txn();
+    replica.commit(false).unwrap();
+    for id in 2..5_000 {
+        replica.0.prepared.keep_results(Committed { id, voted_at_ms: 50, is_from_coordinator: true }, &[]);
+    }
+    assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+}
+
+#[test]
+fn a_follower_keeps_the_result_of_a_read_without_counting_it() {
+    let mut replica = Replica::with_prepared_txn();
+    replica.apply(CacheStore::finish(1, None)).unwrap();
+    let get = txn::Step::command(8, &["STRLEN", "other"].map(Bytes::from)).unwrap();
+    replica.apply(Op::Txn(prepared(1, Txn::new(vec![], vec![get], vec![])))).unwrap();
+    let hits = replica.0.durable.stats().hits;
+    let command = CommandId { session: 2, seq: 1 };
+    let origin = Origin { index: Index(1), stamp_ms: 50, seed: 1, command, ticket: None };
+    let finish = Op::Finish(Finish::by_coordinator(1, Some(Branch::Success)));
+    replica.0.apply(&mut Context::new(Nanos::ZERO), &origin, finish).unwrap();
+    assert_eq!(replica.commit(true).unwrap(), ":1\r\n");
+    assert_eq!(replica.0.durable.stats().hits, hits);
+}
+
+#[test]
 fn a_defragmentation_waits_for_the_rows_of_a_flushed_database() {
     let mut replica = Replica::with_prepared_txn();
     let mut cx = Context::new(Nanos::ZERO);

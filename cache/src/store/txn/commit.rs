@@ -55,7 +55,7 @@ impl Commit {
             txn,
             succeeded,
             stamp,
-            replies_wanted: reply_policy == ReplyPolicy::Collect,
+            replies_wanted: reply_policy != ReplyPolicy::Discard,
             commands,
             results: Vec::new(),
         }

@@ -99,6 +99,61 @@ fn a_write_that_its_leader_has_committed_before_a_crash_runs_once_and_has_its_re
 }
 
 #[test]
+fn a_reply_that_no_receipt_can_store_closes_only_its_own_connection() {
+    let reads = ["GET {a}large", "OBJECT ENCODING {a}large", "DUMP {a}n", "SSCAN {a}set 0", "MEMORY USAGE {a}n"];
+    for (read, pop) in reads.into_iter().flat_map(|read| [(read, "RPOP a"), (read, "BRPOP a 0")]) {
+        let sim = &mut start(1);
+        let [reader, worker] = [(); 2].map(|()| connect(sim, 0));
+        sim.call(worker, "LPUSH a x;SETRANGE {a}large 1100000 x");
+        sim.send(reader, &format!("INCR {{a}}n\r\n{read}"));
+        commit_without_response(sim, worker, pop);
+        sim.until(|sim| !sim.groups[GROUP].has_proposals());
+        crash_leader(sim);
+        assert_eq!(sim.reply(reader), "CLOSED", "{read}");
+        assert!(sim.reply(worker).ends_with("$1 x"), "{read}, {pop}");
+    }
+}
+
+#[test]
+fn a_large_receipt_is_cleared_although_the_next_write_with_its_key_stores_none() {
+    let sim = &mut start(1);
+    let conn = connect(sim, 0);
+    sim.call(conn, "SETRANGE {a}large 100000 x;WATCH {a}large;GETDEL {a}large");
+    let popped_at = sim.now;
+    sim.send(conn, "MULTI\r\nINCR a\r\nEXEC");
+    assert!(replies(sim, conn).ends_with("*-1"));
+    sim.until(|sim| sim.used_bytes(2, GROUP) < 10_000);
+    assert!(sim.now.since(popped_at) < Nanos::from_secs(1));
+}
+
+#[cfg(feature = "lua")]
+#[test]
+fn the_receipts_of_forwarded_writes_leave_scripts_their_budget() {
+    let sim = &mut Simulation::new(1, Settings { cluster_database: 8, maxmemory: 1 << 20, ..Settings::default() });
+    let [worker, scripter] = [(); 2].map(|()| connect(sim, 0));
+    sim.call(worker, "SETRANGE {a}large 100000 x;SETRANGE a 199 x");
+    commit_without_response(sim, worker, "GETDEL {a}large");
+    commit_without_response(sim, scripter, "EVAL \"return redis.call('GETDEL', KEYS[1])\" 1 a");
+    crash_leader(sim);
+    assert!(sim.reply(scripter).starts_with("$200"));
+}
+
+#[test]
+fn a_command_behind_an_overdue_one_runs_if_its_group_has_come_back() {
+    let sim = &mut start(1);
+    let [conn, producer] = [0, 1].map(|member| connect(sim, member));
+    let epoch = sim.groups[GROUP].epoch;
+    sim.input(0, Input::Gossip(GroupId(GROUP as u32), None, epoch));
+    sim.send(conn, "INCR a\r\nBLPOP b 0\r\nINCR a");
+    assert!(sim.reply(conn).starts_with("-LOADING"));
+    sim.elect(GROUP, 1);
+    let elected_at = sim.now;
+    sim.until(|sim| sim.now.since(elected_at) > Nanos::from_secs(2));
+    sim.call(producer, "LPUSH b x");
+    assert_eq!(replies(sim, conn), "*2 $1 b $1 x :1");
+}
+
+#[test]
 fn a_write_and_a_read_that_a_crashed_leader_has_not_committed_run_at_the_next_one() {
     let sim = &mut start(1);
     let [writer, reader] = [(); 2].map(|()| connect(sim, 0));

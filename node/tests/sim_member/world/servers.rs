@@ -37,7 +37,7 @@ enum Message {
 /// A durable request that a member works on: the member, the server's number for it, and its state.
 pub(super) type ServerCall = (usize, u64, DurableCall);
 
-pub(super) struct Now(Reading);
+pub(super) struct Now(pub(super) Reading);
 
 impl Clock for Now {
     fn read(&self) -> Reading {

@@ -17,7 +17,7 @@ use triune_member::api::{Call, FIRST_GROUP, Request};
 use triune_member::testing::Member;
 use triune_sim::{Chaos, Counters, FaultClass, NetConfig, Ppm, Rng, Swarm};
 use triune_storage::Position;
-use triune_transport::{GroupId, Nanos};
+use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::degraded::CALM_FOR;
 use super::{Ev, FAULTS, OPERATORS, Simulation};
@@ -65,14 +65,14 @@ pub(super) struct SlotView {
     /// The requests with a receipt that they work on.
     receipts: BTreeMap<u64, ReceiptUse>,
     /// The last time at which no receipt could help a write of this member's clients: its own replica did not know an
-    /// outcome, or a data group lost its last slot.
+    /// outcome, a data group lost its last slot, or its clock was minutes behind.
     pub(super) excused_at: Nanos,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ReceiptUse {
     Write,
-    Inquiry,
+    Inquiry { sender: NodeId, sent_ms: u64 },
 }
 
 impl SlotView {
@@ -152,8 +152,11 @@ impl SlotView {
 fn receipt_use(request: &DurableRequest) -> Option<ReceiptUse> {
     match request {
         DurableRequest::InTerm(_, request) => receipt_use(request),
-        DurableRequest::Write(batch) if batch.receipt.is_some() => {
-            Some(if batch.commands.is_empty() { ReceiptUse::Inquiry } else { ReceiptUse::Write })
+        DurableRequest::Write(batch) => {
+            let receipt = batch.receipt.as_ref()?;
+            let sender = NodeId(u64::from_be_bytes(*receipt.key.first_chunk()?));
+            let inquiry = ReceiptUse::Inquiry { sender, sent_ms: receipt.sent_ms };
+            Some(if batch.commands.is_empty() { inquiry } else { ReceiptUse::Write })
         }
         _ => None,
     }
@@ -232,18 +235,25 @@ impl Simulation {
         let DurableResult::Replies(Replies { end, .. }) = &result else { return result };
         match (used, end) {
             (Some(_), _) if !self.quiet && self.rng.below(12) == 0 => return DurableResult::Unknown,
-            // The sender's clock is minutes behind, so the inquiry counts as too late.
-            (Some(ReceiptUse::Inquiry), End::Unknown) => {
+            (Some(ReceiptUse::Inquiry { sender, sent_ms }), End::Unknown) => {
                 self.counters.hit("forwarded write without stored replies");
-                for thread in self.servers.values_mut() {
-                    thread.slots.excused_at = self.now;
-                }
+                self.excuse_if_late(sender, sent_ms);
             }
-            (Some(ReceiptUse::Inquiry), End::TryAgain) => self.counters.hit("inquiry found no write"),
-            (Some(ReceiptUse::Inquiry), _) => self.counters.hit("forwarded write answered from its receipt"),
+            (Some(ReceiptUse::Inquiry { .. }), End::TryAgain) => self.counters.hit("inquiry found no write"),
+            (Some(ReceiptUse::Inquiry { .. }), _) => self.counters.hit("forwarded write answered from its receipt"),
             _ => {}
         }
         result
+    }
+
+    /// An inquiry counts as too late if its sender's clock was minutes behind the log's. The only other reason for an
+    /// unknown outcome here is that the sender has moved on to its next write, and then no client waits.
+    fn excuse_if_late(&mut self, sender: NodeId, sent_ms: u64) {
+        // The limit is 120 s. The stamp of the entry may be somewhat ahead of these estimates.
+        let is_late = self.servers.keys().any(|n| self.reading(*n).0.unix_ms >= sent_ms + 60_000);
+        for (_, thread) in self.servers.iter_mut().filter(|(n, _)| is_late && self.nodes[**n].id == sender) {
+            thread.slots.excused_at = self.now;
+        }
     }
 
     pub(super) fn await_slots(&mut self) -> Result<(), String> {

@@ -51,6 +51,11 @@ pub(super) fn flushes_own_database(mode: Mode, command: &Command) -> bool {
     mode == Mode::Cluster && command.name == "flushall"
 }
 
+/// Renames a `FLUSHALL`, and keeps its options.
+pub(super) fn as_flushdb<'a>(args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+    std::iter::once(&b"flushdb"[..]).chain(args.iter().copied().skip(1)).collect()
+}
+
 /// The group in which a command runs while `db` is selected. Fails if it needs several.
 #[inline]
 pub(super) fn locate(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {

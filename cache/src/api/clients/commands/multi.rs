@@ -23,7 +23,8 @@ use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{
-    CROSS_SLOT, Route, common, flushes_own_database, group_of_keys, has_effect, is_redirected, require_one_database,
+    CROSS_SLOT, Route, as_flushdb, common, flushes_own_database, group_of_keys, has_effect, is_redirected,
+    require_one_database,
 };
 use crate::messages::{DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
@@ -96,8 +97,7 @@ impl Connection {
             return false;
         }
         if flushes_own_database(self.client.mode, command) {
-            let args = [&[&b"flushdb"[..]], &args[1..]].concat();
-            multi.push(Command::find_row(args[0]).expect("it is a command"), &args);
+            multi.push(Command::find_row(b"flushdb").expect("it is a command"), &as_flushdb(args));
         } else {
             multi.push(command, args);
         }

@@ -11,7 +11,7 @@ use triune_transport::GroupId;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::api::clients::route::{CROSS_SLOT, Route};
+use crate::api::clients::route::{CROSS_SLOT, Route, as_flushdb};
 use crate::messages::{FIRST_GROUP, Mode, Reply};
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
@@ -69,7 +69,7 @@ impl Clients {
             groups.retain(|group| *group != FIRST_GROUP);
             groups.push(FIRST_GROUP);
         } else {
-            args[0] = b"flushdb";
+            args = as_flushdb(&args);
         }
         self.call_groups(conn, &groups, &args)?;
         conn.reply().ok();

@@ -57,7 +57,9 @@ class Applications:
         self.jobs = []
         for framework, database in JOB_DATABASES.items():
             url = f"redis://{cluster.addresses('redis')[member]}/{database}"
-            self.jobs.append(Round(cluster, framework_program(framework, "jobs"), f"{framework}{member}", url, url))
+            program = framework_program(framework, "jobs")
+            # RQ forks for each job, so it would fall behind a faster producer.
+            self.jobs.append(Round(cluster, program, f"{framework}{member}", url, url, backlog=3, interval=0.5))
         self.await_progress()
 
     def progress(self):
@@ -70,6 +72,8 @@ class Applications:
 
     def finish(self):
         self.cluster.stop(*self.names)
+        for jobs in self.jobs:
+            jobs.ended.set()
         for jobs in self.jobs:
             print(f"{jobs.name}: {jobs.finish()}")
             assert len(jobs.done()) == len(jobs.outcomes("queued")) == jobs.sent

@@ -9,21 +9,19 @@ import threading
 
 from support.cluster import background
 
-BACKLOG = 100
-
 
 class Round:
     """A producer that first queues a backlog and then sends steadily, and a worker."""
 
-    def __init__(self, cluster, program, name, producer_url, worker_url):
-        self.program = program
+    def __init__(self, cluster, program, name, producer_url, worker_url, backlog=100, interval=0.1):
+        self.program, self.interval = program, interval
         self.cluster, self.name, self.sent, self.ended = cluster, name, 0, threading.Event()
         self.done_file = cluster.directory / f"{name}.done"
         self.done_file.touch()
         self.producer = self.start("produce", producer_url)
-        for _ in range(BACKLOG):
+        for _ in range(backlog):
             self.send()
-        cluster.until("the backlog is queued", lambda: len(self.outcomes("queued")) == BACKLOG)
+        cluster.until("the backlog is queued", lambda: len(self.outcomes("queued")) == backlog)
         self.start("work", worker_url)
         cluster.until("the worker runs", self.done)
         self.sender = background(self.send_steadily)
@@ -37,7 +35,7 @@ class Round:
         self.producer.stdin.write(f"{self.name}-{self.sent}\n".encode())
 
     def send_steadily(self):
-        while not self.ended.wait(0.1):
+        while not self.ended.wait(self.interval):
             self.send()
 
     def outcomes(self, kind):

@@ -8,10 +8,12 @@
 //! A member's use is the sum of the footprints of its groups, so it is the same for a member that lags or is down. A
 //! group that is moving to it counts from the start of the move.
 //!
-//! 1. A group may grow until one of its members is full of data that cannot be evicted.
+//! 1. A group may grow until one of its members is full of data that cannot be evicted. If writes outrun eviction, the
+//!    groups that could evict also stop once the member is at one and a half times its limit.
 //! 2. On a member that is above its limit, the groups whose data has the lowest rank evict. So the member loses about the
 //!    same data as if it had only one group.
-//! 3. A group moves to a member only if a tenth of the limit stays free or evictable.
+//! 3. A group moves to a member only if a tenth of the limit stays free or evictable. The
+//!    [planner](crate::placement) has an exception for replacements, and a further rule for optional moves.
 //!
 //! The figures are late, so the groups together can exceed a limit by what they write meanwhile. Nothing here is
 //! replicated: a leader that acts on an [`Allowance`] must log what it decides.
@@ -60,6 +62,19 @@ pub struct Allowance {
     pub evict_to_bytes: Option<u64>,
 }
 
+/// What the footprints of all data groups on a member may take together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Capacity {
+    /// Above this, the member evicts.
+    pub(crate) bytes: u64,
+    /// With more pinned bytes than this, it rejects writes.
+    pub(crate) pinned_bytes: u64,
+}
+
+impl Capacity {
+    pub(crate) const UNLIMITED: Self = Self { bytes: u64::MAX, pinned_bytes: u64::MAX };
+}
+
 /// The last known footprints and limits of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
@@ -92,12 +107,18 @@ impl Ledger {
             let mut footprints = Vec::from_iter(groups.into_iter().map(|group| (group, self.footprint_of(group))));
 
             let pinned_bytes = sum(footprints.iter().map(|(_, footprint)| footprint.pinned_bytes()));
+            let total_bytes = sum(footprints.iter().map(|(_, footprint)| footprint.bytes));
+            // A replacement adds about a third at once. Writes must go on while that is evicted.
+            let ceiling = limit.saturating_add(limit / 2);
             for (group, footprint) in &footprints {
-                let left = limit.saturating_add(footprint.bytes).saturating_sub(pinned_bytes);
+                let mut left = limit.saturating_add(footprint.bytes).saturating_sub(pinned_bytes);
+                if footprint.evictable_bytes > 0 {
+                    left = left.min(ceiling.saturating_add(footprint.bytes).saturating_sub(total_bytes));
+                }
                 lower(&mut allowances.entry(*group).or_default().bytes_max, left.min(limit));
             }
 
-            let excess = sum(footprints.iter().map(|(_, footprint)| footprint.bytes)).saturating_sub(limit);
+            let excess = total_bytes.saturating_sub(limit);
             footprints.retain(|(group, footprint)| footprint.evictable_bytes > 0 && can_evict(*group));
             for (group, bytes) in choose_evictions(footprints, excess) {
                 lower(&mut allowances.entry(group).or_default().evict_to_bytes, bytes);
@@ -112,6 +133,13 @@ impl Ledger {
         let votes = |group: &GroupId| table.rows.get(group).is_some_and(|row| row.voters().any(|disk| disk == member));
         let stored = self.groups.iter().filter(|(group, _)| **group == FIRST_GROUP || votes(group));
         (limit - limit / 10).saturating_sub(sum(stored.map(|(_, footprint)| footprint.pinned_bytes())))
+    }
+
+    /// Returns what the limit of `member` leaves to its data groups, beside group 0.
+    pub(crate) fn capacity(&self, member: NodeId) -> Capacity {
+        let Some(limit) = self.limits.get(&member) else { return Capacity::UNLIMITED };
+        let first = self.footprint_of(FIRST_GROUP);
+        Capacity { bytes: limit.saturating_sub(first.bytes), pinned_bytes: limit.saturating_sub(first.pinned_bytes()) }
     }
 
     pub(crate) fn footprint_of(&self, group: GroupId) -> Footprint {
@@ -208,9 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn data_that_can_be_evicted_takes_nothing_from_other_groups() {
-        let cluster = cluster([pinned(100), evictable((900, 0)), evictable((600, 0))]);
-        assert_eq!(bounds(&cluster), [Some(1_000); 3]);
+    fn every_group_may_grow_on_a_member_that_is_full_of_evictable_data() {
+        let cluster = cluster([pinned(100), evictable((500, 0)), evictable((400, 0))]);
+        assert_eq!(bounds(&cluster), [1_000, 1_000, 900].map(Some));
+        assert_eq!(cluster.0.capacity(NodeId(3)), Capacity { bytes: 900, pinned_bytes: 900 });
+    }
+
+    #[test]
+    fn groups_that_outrun_eviction_stop_growing_together() {
+        let cluster = cluster([pinned(100), evictable((800, 0)), evictable((600, 0))]);
+        assert_eq!(bounds(&cluster), [1_000, 800, 600].map(Some));
     }
 
     #[test]

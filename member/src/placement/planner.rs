@@ -14,7 +14,9 @@
 //! zone the majority.
 //!
 //! A group goes only to a member that has both the disk space and the memory for a replica. Its data must also fit the
-//! member's [limit on footprints](crate::limits::footprint), unless eviction can make space for it.
+//! member's [limit on footprints](crate::limits::footprint), unless eviction can make space for it. Step 1 may
+//! use the last tenth of that limit if the member gets no fuller than one of the group's voters. Steps 2 and 3 do not
+//! make the groups evict to fit a smaller member.
 //!
 //! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes.
 
@@ -23,6 +25,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use triune_transport::{GroupId, NodeId};
+
+use crate::limits::footprint::Capacity;
 
 /// A member, as the planner sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +43,8 @@ pub(crate) struct Host {
     pub(crate) spare_memory_bytes: u64,
     /// What the [`Group::pinned_bytes`] of further groups may take.
     pub(crate) spare_footprint_bytes: u64,
+    /// What the footprints of all its groups may take.
+    pub(crate) capacity: Capacity,
     /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
     pub(crate) is_healthy: bool,
     /// Whether the member is absent, but not yet for the whole `replace_after`. It may only be restarting.
@@ -55,6 +61,7 @@ impl Host {
             spare_bytes: u64::MAX,
             spare_memory_bytes: u64::MAX,
             spare_footprint_bytes: u64::MAX,
+            capacity: Capacity::UNLIMITED,
             is_healthy: true,
             is_awaited: false,
         }
@@ -109,6 +116,8 @@ pub(crate) struct Group {
     pub(crate) bytes: u64,
     /// The memory that a new replica needs.
     pub(crate) memory_bytes: u64,
+    /// What it counts against the limit on footprints.
+    pub(crate) footprint_bytes: u64,
     /// The part of its footprint that cannot be evicted.
     pub(crate) pinned_bytes: u64,
 }
@@ -144,11 +153,8 @@ struct Load<'a> {
 impl Load<'_> {
     /// Whether the disk and the memory suffice for this many replicas of `group`.
     const fn has_space_for(&self, group: &Group, replicas: u64) -> bool {
-        self.spare_bytes / replicas >= group.bytes && self.has_memory_for(group, replicas)
-    }
-
-    const fn has_memory_for(&self, group: &Group, replicas: u64) -> bool {
-        self.spare_memory_bytes / replicas >= group.memory_bytes
+        self.spare_bytes / replicas >= group.bytes
+            && self.spare_memory_bytes / replicas >= group.memory_bytes
             && self.spare_footprint_bytes / replicas >= group.pinned_bytes
     }
 
@@ -258,7 +264,7 @@ impl<'a> Plan<'a> {
     pub(crate) fn lacks_memory_for(&self, group: &Group) -> bool {
         let others = self.hosts.iter().filter(|load| !group.target.contains(&load.host.disk));
         let mut able = others.filter(|load| load.host.state == HostState::Up && load.spare_bytes >= group.bytes);
-        able.any(|load| !load.has_memory_for(group, 1))
+        able.any(|load| !self.has_memory_for(group, load))
     }
 
     fn differing(&self) -> impl Iterator<Item = usize> {
@@ -324,7 +330,8 @@ impl<'a> Plan<'a> {
         }
 
         let disk = Some(self.hosts[old].host.disk);
-        let Some(new) = self.best_host(group, disk) else { return false };
+        let takers = (0..self.hosts.len()).filter(|taker| self.keeps_data(group, old, *taker));
+        let Some(new) = self.best_among(takers, group, disk) else { return false };
         if self.voters_in_zone(group, new, disk) >= voters_in_zone(old) {
             return false;
         }
@@ -361,6 +368,7 @@ impl<'a> Plan<'a> {
                 && self.may_pass(group, scope, groups, &self.hosts[taker].groups)
                 && self.may_take(group, taker)
                 && self.hosts[taker].has_space_for(&self.before[group], replicas)
+                && self.keeps_data(group, donor, taker)
                 && self.voters_in_zone(group, taker, disk) <= self.voters_in_zone(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));
@@ -479,8 +487,39 @@ impl<'a> Plan<'a> {
         let load = &self.hosts[host];
         let before = &self.before[group];
         // A move that is reverted needs no space, because the former voter still has its replica.
-        let has_space = before.voters.contains(&load.host.disk) || load.has_space_for(before, 1);
-        self.is_up(host) && !load.groups.contains(&group) && has_space
+        let has_replica = before.voters.contains(&load.host.disk);
+        self.is_up(host)
+            && !load.groups.contains(&group)
+            && (has_replica || (load.spare_bytes >= before.bytes && self.has_memory_for(before, load)))
+    }
+
+    fn has_memory_for(&self, group: &Group, load: &Load<'_>) -> bool {
+        load.spare_memory_bytes >= group.memory_bytes
+            && (load.spare_footprint_bytes >= group.pinned_bytes || self.is_no_fuller_than_a_voter(group, load))
+    }
+
+    /// Whether `load`, with `group`, has as much of its limit left as one of the group's voters. Without this exception, a
+    /// nearly full member could not be replaced by an identical one.
+    fn is_no_fuller_than_a_voter(&self, group: &Group, load: &Load<'_>) -> bool {
+        let left_on = |load: &Load<'_>| {
+            let pinned = load.groups.iter().map(|it| i128::from(self.before[*it].pinned_bytes));
+            i128::from(load.host.capacity.pinned_bytes) - pinned.sum::<i128>()
+        };
+        let left = left_on(load) - i128::from(group.pinned_bytes);
+        let disks = group.target.iter().filter(|disk| !group.incoming.contains(disk));
+        let mut voters = disks.filter_map(|disk| self.position_of.get(disk)).map(|host| &self.hosts[*host]);
+        // A full member is slightly above its limit. Its like may be too, if all its groups reject writes already.
+        voters.any(|voter| left >= left_on(voter) && (left >= 0 || load.groups.is_subset(&voter.groups)))
+    }
+
+    /// Whether an optional move of the group costs no data that the donor could keep.
+    fn keeps_data(&self, group: usize, donor: usize, taker: usize) -> bool {
+        let Load { host, groups, .. } = &self.hosts[taker];
+        let bytes = groups.iter().chain([&group]).map(|it| self.before[*it].footprint_bytes);
+        let donor_bytes = self.hosts[donor].host.capacity.bytes;
+        // A cache that evicts is always full, so an even share may not quite fit a member of about the same size.
+        bytes.fold(0, u64::saturating_add) <= host.capacity.bytes
+            || host.capacity.bytes >= donor_bytes - donor_bytes / 10
     }
 
     fn is_up(&self, host: usize) -> bool {

@@ -2,6 +2,7 @@
 
 use super::planner::{Group, Host, HostState, Plan, count_zones};
 use super::*;
+use crate::limits::footprint::Capacity;
 
 fn hosts(count: u64, zones: u64) -> Vec<Host> {
     let zone = |n: u64| n.checked_rem(zones).map(|zone| format!("z{zone}"));
@@ -238,10 +239,67 @@ fn a_member_gets_only_the_groups_whose_pinned_data_fits_its_limit() {
     hosts[0].state = HostState::Dead;
     for (spare_footprint_bytes, moves) in [(39, 0), (79, 1), (80, 2)] {
         hosts[3].spare_footprint_bytes = spare_footprint_bytes;
+        hosts[3].capacity = capacity(100);
         let plan = Plan::new(&hosts, &groups, 3);
         assert_eq!(plan.changes().count(), moves);
         assert!(moves == 2 || plan.lacks_memory_for(&groups[1]));
     }
+}
+
+fn capacity(bytes: u64) -> Capacity {
+    Capacity { bytes, pinned_bytes: bytes }
+}
+
+/// Empty members with a limit of 300 bytes.
+fn limited_hosts(count: u64) -> Vec<Host> {
+    let limit = |host| Host { capacity: capacity(300), spare_footprint_bytes: 270, ..host };
+    hosts(count, 0).into_iter().map(limit).collect()
+}
+
+#[test]
+fn an_identical_member_replaces_a_full_one() {
+    for (pinned_bytes, limit, moves) in [(92, 300, 3), (101, 300, 3), (92, 280, 2)] {
+        let groups = Vec::from_iter(founded(&hosts(3, 0), 3).into_iter().map(|it| Group { pinned_bytes, ..it }));
+        let mut hosts = limited_hosts(4);
+        hosts[2].state = HostState::Leaving;
+        hosts[3].capacity = capacity(limit);
+        assert_eq!(Plan::new(&hosts, &groups, 3).changes().count(), moves, "{pinned_bytes} of {limit}");
+    }
+}
+
+#[test]
+fn a_full_voter_is_no_reason_to_overfill_a_member_with_other_groups() {
+    let group = |id, disks: [u64; 3], pinned_bytes| Group {
+        id: GroupId(id),
+        target: disks.map(NodeId).into(),
+        pinned_bytes,
+        ..Group::default()
+    };
+    let mut hosts = limited_hosts(6);
+    hosts[2].state = HostState::Leaving;
+    hosts.iter_mut().for_each(|host| host.spare_footprint_bytes = 0);
+    for (pinned_bytes, moves) in [(300, 1), (301, 0)] {
+        let groups = [group(0, [1, 2, 3], pinned_bytes - 1), group(1, [1, 2, 4], 5), group(2, [4, 5, 6], 1)];
+        assert_eq!(Plan::new(&hosts, &groups, 3).changes().count(), moves);
+    }
+}
+
+#[test]
+fn only_a_replacement_evicts_to_fit_a_smaller_member() {
+    let mut groups =
+        Vec::from_iter(founded(&hosts(3, 0), 4).into_iter().map(|it| Group { footprint_bytes: 101, ..it }));
+    stripe(&mut groups, 4);
+    let mut hosts = limited_hosts(4);
+    for (limit, copies) in [(300, 3), (290, 3), (210, 2), (100, 0)] {
+        hosts[3].capacity = capacity(limit);
+        assert_eq!(settle(&hosts, &mut groups.clone(), 3), copies, "{limit}");
+    }
+
+    hosts[0].zone = Some("a".into());
+    hosts[1].zone = Some("a".into());
+    assert_eq!(settle(&hosts, &mut groups.clone(), 3), 0, "separating the zones is optional too");
+    hosts[0].state = HostState::Leaving;
+    assert_eq!(settle(&hosts, &mut groups, 3), 4);
 }
 
 #[test]

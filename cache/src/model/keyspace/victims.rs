@@ -52,7 +52,7 @@ impl Keyspace {
         }
 
         let rank = |entry: &Entry| {
-            let last_use = last_use(entry, now_ms, written_ms(entry.version()));
+            let last_use = self.last_use(entry, now_ms, written_ms(entry.version()));
             match order {
                 Order::Recency => last_use | u64::from(entry.usage.count() > 1) << REUSED_BIT,
                 Order::Frequency => last_use | u64::from(entry.decayed_usage(now_ms).count()) << 56,
@@ -71,6 +71,17 @@ impl Keyspace {
             left -= bytes;
         }
         None
+    }
+
+    /// Ranks a key by its last access. One that this replica has only loaded counts as written at that time. Otherwise a
+    /// group whose leader has restarted would lose its keys before any other group.
+    fn last_use(&self, entry: &Entry, now_ms: u64, written_ms: u64) -> u64 {
+        if let Some(idle_ticks) = entry.meta.idle_ticks(now_ms) {
+            return use_rank((now_ms / TICK_MS).saturating_sub(idle_ticks), written_ms);
+        }
+        // Not `now_ms`: the keys of a group that never gets a command must age too.
+        let loaded_at_ms = self.loaded_at_ms.unwrap_or(written_ms);
+        use_rank(loaded_at_ms / TICK_MS, loaded_at_ms)
     }
 
     /// Returns keys that together hold about `bytes`, or as many as one log entry should name. It changes nothing
@@ -174,11 +185,9 @@ fn frequency(entry: &Entry, now_ms: u64) -> (u8, (Reverse<u64>, u8, u64)) {
     (entry.decayed_usage(now_ms).count(), recency(entry, now_ms))
 }
 
-/// The tick of a key's last access, above [`REUSED_BIT`]. Below that bit is how close to the end of the tick the key was
-/// written. A key that this replica has only loaded has 0.
-fn last_use(entry: &Entry, now_ms: u64, written_ms: u64) -> u64 {
-    let Some(idle_ticks) = entry.meta.idle_ticks(now_ms) else { return 0 };
-    let tick = (now_ms / TICK_MS).saturating_sub(idle_ticks);
+/// Has the tick of a key's last access above [`REUSED_BIT`]. Below that bit is how close to the end of the tick the key
+/// was written.
+fn use_rank(tick: u64, written_ms: u64) -> u64 {
     let age_ms = ((tick + 1) * TICK_MS).saturating_sub(written_ms);
     tick << (REUSED_BIT + 1) | ((1u64 << REUSED_BIT) - 1).saturating_sub(age_ms)
 }
@@ -190,3 +199,32 @@ const SAMPLE_KEYS: usize = 8192;
 /// The limit on the names in one log entry.
 const KEY_BYTES_MAX: usize = 256 << 10;
 const HEADROOM_BYTES: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Access, ExportPhase};
+    use super::*;
+    use crate::model::partition::SlotSet;
+
+    fn written_at(now_ms: u64) -> Keyspace {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.accounting.policy = "allkeys-lru".parse().unwrap();
+        keyspace.view(0, now_ms, Access::Write).set(b"k", b"", None);
+        keyspace
+    }
+
+    #[test]
+    fn loaded_keys_rank_between_those_used_before_and_after_the_load() {
+        let mut source = written_at(0);
+        let mut loaded = Keyspace::new(2);
+        loaded.accounting.policy = source.accounting.policy;
+        loaded.import(&source.begin_export(7, SlotSet::all()));
+        loaded.import(&source.export(7, 0, ExportPhase::Final).unwrap());
+
+        let rank = |keyspace: &Keyspace, written_ms| keyspace.eviction_rank(900_000, |_| written_ms).unwrap();
+        let between = rank(&written_at(100_000), 100_000)..rank(&written_at(300_000), 300_000);
+        assert!(between.contains(&rank(&loaded, 200_000)), "before the first command");
+        loaded.loaded_at_ms = Some(200_000);
+        assert!(between.contains(&rank(&loaded, 800_000)));
+    }
+}

@@ -5,7 +5,8 @@
 //! each entry, so the replicas decide alike, and evicts when it is the group's turn.
 //!
 //! During a move, the source and the target both have the moving keys. Only the source counts them until the move has
-//! ended. Otherwise the copy would make a member reject writes, or evict.
+//! ended. Otherwise the copy would make a member reject writes, or evict. So a member that has only the target does not
+//! count them yet, and no member does between the source's deletion and the end of the move.
 
 use std::collections::VecDeque;
 
@@ -91,6 +92,7 @@ impl CacheStore {
         }
         let stats = self.stats();
         let bytes = stats.used_bytes.saturating_sub(self.copied_bytes());
+        // Without a rank, nothing can be evicted yet. The default policy is `noeviction`, so all bytes count as pinned.
         let (eviction_rank, policy) = self.shared_limit.ranker.rank.unwrap_or_default();
         let evictable_bytes = bytes.min(stats.used_bytes - policy.pinned_bytes(&stats));
         Some(Footprint { bytes, evictable_bytes, eviction_rank })

@@ -300,7 +300,10 @@ impl Engine for CacheStore {
                 Work::Batch(Box::new(execution))
             }
             Op::Evict(eviction) => {
-                self.shared_limit.ranker.due_at = Nanos::ZERO;
+                // The rank decides which group evicts next. A group that has the limit to itself needs no new one.
+                if self.shared_limit.allowance.bytes_max.is_some() {
+                    self.shared_limit.ranker.due_at = Nanos::ZERO;
+                }
                 Work::Evict(eviction, stamp)
             }
             Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))),

@@ -125,6 +125,7 @@ impl Frontend {
                 .gossip
                 .of(*id, self.leads(*id))
                 .map_or(0, |it| it.memory_bytes.saturating_add(it.memory_bytes / 4)),
+            footprint_bytes: self.footprints.footprint_of(*id).bytes,
             pinned_bytes: self.footprints.footprint_of(*id).pinned_bytes(),
         };
         let members = &self.state.members[..];
@@ -167,6 +168,7 @@ impl Frontend {
             spare_bytes: self.spare_bytes(disk),
             spare_memory_bytes,
             spare_footprint_bytes: self.footprints.spare_bytes(&self.state.placement, disk),
+            capacity: self.footprints.capacity(disk),
             is_healthy,
             is_awaited,
             ..record.as_host()

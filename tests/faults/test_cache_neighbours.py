@@ -1,8 +1,8 @@
 """Sharding one database harms no application of the cluster.
 
 The cluster grows from three members to six, spreads database 0, loses each member in turn, and gathers the database
-again. Meanwhile three job queues run in other databases, and the programs in neighbours/ use the sharded one. All have
-their default settings. Each of those programs prints "ok" for a round, and exits if a value is wrong.
+again. Meanwhile three job queues run in other databases, and the programs in neighbours/ use the sharded one. All but
+Socket.IO have their default settings. Each of those programs prints "ok" for a round, and exits if a value is wrong.
 
 1. No worker ends, and each job runs once.
 2. The writes of a plain client take effect once, and never fail, while its own member stays up.

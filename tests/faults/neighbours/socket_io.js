@@ -7,7 +7,9 @@ const { Cluster } = require("ioredis");
 const { Server } = require("socket.io");
 const { io } = require("socket.io-client");
 
-const connect = () => new Cluster([{ host: "127.0.0.1", port: Number(process.argv[2]) }]).on("error", console.error);
+const address = { host: "127.0.0.1", port: Number(process.argv[2]) };
+// The adapter counts its subscribers at each node. Without the interval, ioredis forgets a node that has restarted.
+const connect = () => new Cluster([address], { slotsRefreshInterval: 1_000 }).on("error", console.error);
 const serve = () => new Server(0, { adapter: createAdapter(connect(), connect()) });
 
 // Pub/Sub keeps no messages, so a round can fail while a subscriber reconnects.

@@ -320,7 +320,7 @@ fn of_placement(groups: &Groups, problems: &mut Problems<'_>) {
         problems.no_restart(
             Alert::DataGroupNoLeader,
             "A group has no leader",
-            &format!("Its partitions are unavailable until it has a quorum. Groups: {list}."),
+            &format!("Its partitions and keys are unavailable until it has a quorum. Groups: {list}."),
         );
     }
     if let Some(list) = list(|group| group.has_lost_disk) {
@@ -479,8 +479,8 @@ pub(crate) fn of_sharding(name: &str, survey: &Survey) -> Option<Problem> {
     let served = survey.cluster_database;
     let sharded = survey.sharded_database.filter(|sharded| *sharded != served)?;
     let advice = format!(
-        "Redis Cluster clients get the keys of database {served} there. Restart the member with \
-         --redis-cluster-database {sharded}, or run `triune slots gather`."
+        "After a gather, Redis Cluster clients would get the keys of database {served} there. Restart the member with \
+         --redis-cluster-database {sharded}."
     );
     let text = format!("--redis-cluster-database differs from the sharded database, which is {sharded}");
     Some(warning(name, Alert::SettingsDiffer, &text, &advice))

@@ -295,6 +295,8 @@ impl Clients {
 
         // A command that withholds its output has run, and only waits for the leaders. It must not be redirected now.
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
+            // Other members redirect their clients here, so a wrong setting must not select another database.
+            conn.db = self.router.layout.sharded_database().unwrap_or(conn.db);
             let slot = slot_of(command, args)?.filter(|_| is_redirected(command));
             self.redirect(conn, slot, command.is_write())?;
         }

@@ -161,7 +161,6 @@ impl Server {
     /// numbers from one sequence, so the number identifies the receiver.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &mut self.clients.router;
-        let Some((call, result)) = router.settle(call, result) else { return };
         for group in router.led_groups() {
             if let Some(leader) = &mut router.by_group[group].local_leader
                 && let Some(caller) = leader.end_request(call)
@@ -169,6 +168,8 @@ impl Server {
                 return leader.respond(caller, result);
             }
         }
+        // This comes second, because an inquiry runs at this member's own leader if it has become the successor.
+        let Some((call, result)) = router.settle(call, result) else { return };
         if self.txn_calls.remove(&call).is_some() {
             return router.effects.push(Effect::Answer(call, result));
         }

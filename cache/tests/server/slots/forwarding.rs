@@ -99,6 +99,24 @@ fn a_write_that_its_leader_has_committed_before_a_crash_runs_once_and_has_its_re
 }
 
 #[test]
+fn a_leader_that_has_answered_its_own_inquiry_hands_over_without_closing_subscribers() {
+    let sim = &mut start(0);
+    let conn = connect(sim, 0);
+    commit_without_response(sim, conn, "INCR a");
+    crash_leader(sim);
+    sim.elect(GROUP, 0);
+    assert_eq!(replies(sim, conn), ":1");
+
+    let subscriber = connect(sim, 1);
+    sim.call(subscriber, "SUBSCRIBE __keyspace@8__:a");
+    let epoch = sim.groups[GROUP].epoch;
+    sim.hand_over(GROUP);
+    sim.until(|sim| sim.groups[GROUP].epoch > epoch);
+    assert_eq!(sim.call(conn, "INCR a"), ":2");
+    assert!(sim.reply(subscriber).ends_with("incrby"));
+}
+
+#[test]
 fn a_reply_that_no_receipt_can_store_closes_only_its_own_connection() {
     let reads = ["GET {a}large", "OBJECT ENCODING {a}large", "DUMP {a}n", "SSCAN {a}set 0", "MEMORY USAGE {a}n"];
     for (read, pop) in reads.into_iter().flat_map(|read| [(read, "RPOP a"), (read, "BRPOP a 0")]) {

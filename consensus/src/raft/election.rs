@@ -54,6 +54,12 @@ impl Raft {
             return;
         }
 
+        // A candidate's requests wait for its own vote to be durable. With a slow disk, it would give up each term before
+        // they have left. They would still arrive in time to restart the timers of the voters that could win.
+        if self.role == Role::Candidate && self.io.durable() < self.self_vote {
+            return self.restart_election_timer();
+        }
+
         self.log_election_timeout();
         self.restart_election_timer();
         if self.may_campaign() {

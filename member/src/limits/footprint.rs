@@ -108,7 +108,7 @@ impl Ledger {
 
             let pinned_bytes = sum(footprints.iter().map(|(_, footprint)| footprint.pinned_bytes()));
             let total_bytes = sum(footprints.iter().map(|(_, footprint)| footprint.bytes));
-            // A replacement adds about a third at once. Writes must go on while that is evicted.
+            // A replacement adds about a third at once. Writes must continue while that is evicted.
             let ceiling = limit.saturating_add(limit / 2);
             for (group, footprint) in &footprints {
                 let mut left = limit.saturating_add(footprint.bytes).saturating_sub(pinned_bytes);

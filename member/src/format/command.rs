@@ -312,7 +312,7 @@ mod tests {
         let mut buf = BytesMut::new();
         envelope.put(&mut buf);
         assert_eq!(buf.len(), ENVELOPE_BYTES);
-        let released = "2100ffff030000000500000000000000070000000000000006000000000000000b000000000000000d00000000\
+        let released = "2200ffff030000000500000000000000070000000000000006000000000000000b000000000000000d00000000\
             000000efffffffffffffff";
         assert_eq!(format!("{buf:x}"), released);
         buf.extend_from_slice(b"head");

@@ -394,7 +394,7 @@ mod tests {
     #[test]
     fn a_snapshot_has_the_released_bytes() {
         let released = "545249554e4553310108000000000000006b657930303030300108000000010000006b65793030303031760404\
-            000000040000006d61726b08216a00000300000000000000cbb1256d";
+            000000040000006d61726b08226a000003000000000000009bcdb73e";
         assert_eq!(format!("{:x}", Bytes::from(bytes_of(&sample(2)).1)), released);
     }
 

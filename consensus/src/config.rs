@@ -41,13 +41,11 @@ pub struct Config {
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,
-    /// Log entries kept for followers below the index the application offers to compact. Default 10,000.
-    pub keep_entries: u64,
-    /// Limits the size of the entries that `keep_entries` retains. 0 means unlimited. Counts entries appended since
-    /// startup, accurate to 1 MiB. Default 512 MiB.
+    /// The size of the log that stays for lagging followers when the application offers to compact it. Default 512 MiB.
     ///
-    /// For a peer that received a snapshot and has not caught up, the limits are four times `keep_bytes` and eight
-    /// times `keep_entries`.
+    /// An entry counts as its payload and [`ENTRY_OVERHEAD_BYTES`]. So this also bounds the memory of a log's index,
+    /// which has about 20 bytes for each entry. A peer that has received a snapshot and not caught up may hold four
+    /// times as much, and at least 8 MiB.
     pub keep_bytes: u64,
     /// An idle group quiesces after this many heartbeats. 0, the default, disables quiescence. If it is enabled, the
     /// application must monitor nodes with [`crate::heartbeat`].
@@ -70,6 +68,9 @@ pub struct Config {
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::Mutant>,
 }
+
+/// What an entry counts beyond its payload in the limits of a [`Config`], for its header and its bookkeeping.
+pub const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// How a leader confirms a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -121,7 +122,6 @@ impl Config {
             chunk_bytes_max: 256 << 10,
             snapshot_bytes_per_s: 64 << 20,
             promote_lag_max: 1_024,
-            keep_entries: 10_000,
             keep_bytes: 512 << 20,
             quiesce_after: 0,
             batch_after: 0,

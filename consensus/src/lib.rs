@@ -82,7 +82,7 @@ mod mutants;
 pub use mutants::{Mutant, MutantSpec};
 
 pub use buffered_replica::{BufferedReplica, FRAME_HEADER_BYTES, FRAME_VERSION, frame_group};
-pub use config::{Config, ConfigError, ReadMode};
+pub use config::{Config, ConfigError, ENTRY_OVERHEAD_BYTES, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]

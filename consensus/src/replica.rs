@@ -237,7 +237,7 @@ struct Saving {
 /// The number of snapshots that are kept for peers.
 const OUTGOING_MAX: usize = 2;
 /// What an entry adds to the log besides its payload, if it is synced alone.
-const ENTRY_OVERHEAD_BYTES: u64 = 512;
+const REPLAY_OVERHEAD_BYTES: u64 = 512;
 
 impl<P: Protocol, A: App> Replica<P, A> {
     /// Rebuilds a replica from its log (`recovered`) and its last `saved` state. `app` must be empty.
@@ -439,7 +439,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         let position = entry.position;
         assert_eq!(position.index, self.descriptor.position.index.next(), "entries are applied in order, each once");
         self.descriptor.position = position;
-        self.unsaved_bytes += entry.payload_bytes() as u64 + ENTRY_OVERHEAD_BYTES;
+        self.unsaved_bytes += entry.payload_bytes() as u64 + REPLAY_OVERHEAD_BYTES;
         let response = match EntryKind::from_u8(entry.kind) {
             Some(EntryKind::Command) => Some(self.app.apply(entry)),
             Some(EntryKind::Config) => {

@@ -49,6 +49,9 @@ pub struct Recovered {
     pub runs: Vec<EpochRange>,
     /// The ranges of corrupt entries, as first and last index.
     pub holes: Vec<(Index, Index)>,
+    /// The payload of all entries together, which counts towards [`Config::keep_bytes`](crate::Config::keep_bytes). An
+    /// estimate will do.
+    pub payload_bytes: u64,
     /// The position that the state machine has durably applied, and the configuration there.
     ///
     /// If it is before `base`, the state was lost. The replica then votes and stores entries, but neither applies nor
@@ -71,6 +74,7 @@ impl Recovered {
             base: stream.base,
             runs: stream.runs.clone(),
             holes: stream.holes.iter().map(|hole| (hole.first, hole.last)).collect(),
+            payload_bytes: stream.payload_bytes,
             last_seq: stream.last_seq,
             ..Self::default()
         }

@@ -60,7 +60,7 @@ const WINDOW: u64 = 10_000;
 
 fn config(id: NodeId) -> Config {
     // Small enough that the window evicts and releases many times over.
-    Config { cache_bytes_max: 256 << 10, keep_entries: 500, ..Config::new(GroupId(0), id, id.0) }
+    Config { cache_bytes_max: 256 << 10, keep_bytes: 64 << 10, ..Config::new(GroupId(0), id, id.0) }
 }
 
 fn formed() -> Recovered {

@@ -93,7 +93,7 @@ impl Cluster {
         let log = &self.logs[&node];
         let formed = Some(Configuration::of(NODES));
         let recovered = Recovered { formed, ..log.recover(StreamId(0)) };
-        let protocol = Config { keep_entries: 4, ..protocol(node, self.boots) };
+        let protocol = Config { keep_bytes: 400, ..protocol(node, self.boots) };
         let saved = self.saved.get(&node).cloned();
         let app = Journal::default();
         let replica =

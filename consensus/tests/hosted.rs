@@ -66,7 +66,7 @@ fn config(id: u64, start: Start) -> HostedConfig {
     config.protocol.heartbeat = Nanos::from_millis(20);
     config.protocol.election_min = Nanos::from_millis(150);
     config.protocol.election_max = Nanos::from_millis(300);
-    config.protocol.keep_entries = 2;
+    config.protocol.keep_bytes = 200;
     config.protocol.append_bytes_max = FRAME_BYTES / 2;
     config.protocol.chunk_bytes_max = FRAME_BYTES / 2;
     config

@@ -30,7 +30,7 @@ LEASE = 7
 AFTERMATH_SECONDS = 2.5
 # The member that falls behind. It never leads.
 FOLLOWER = 2
-FLAGS = ["--consensus-snapshot-entries=500"]
+FLAGS = ["--consensus-log-retention-size=1MiB"]
 # The scenarios use database 0, and flush it.
 PROBE_DATABASE = 1
 PROCESSES = multiprocessing.get_context("spawn")

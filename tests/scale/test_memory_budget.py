@@ -26,7 +26,6 @@ SMALL, LARGE = 10, 900_000
 CLIENTS = 4
 # The member that restarts. It has the lowest priority in elections.
 FOLLOWER = 2
-SNAPSHOT_ENTRIES = 50
 # Records and large values stay on disk, so nothing may reject them. A load ends after this many budgets.
 LOAD_BUDGETS_MAX = 2
 # Errors after which a client retries. All others must be one of REJECTIONS.
@@ -37,7 +36,7 @@ REJECTIONS = ("memory budget", "maxmemory", "database space exceeded", "Disk err
 class Members:
     def __init__(self, cluster, budgets):
         self.cluster, self.budgets = cluster, budgets
-        cluster.flags += [f"--consensus-snapshot-entries={SNAPSHOT_ENTRIES}"]
+        cluster.flags += ["--consensus-log-retention-size=8KiB"]
         for member in MEMBERS:
             self.start(member)
         cluster.await_ready()
@@ -158,7 +157,7 @@ def restart_and_catch_up(members):
     cluster.stop(name)
     snapshots = cluster.log(name).count("stored a snapshot")
     for _ in range(5):
-        for _ in range(SNAPSHOT_ENTRIES):
+        for _ in range(50):
             members.await_etcd("kv/deleterange", {"key": text(b"absent")})
         time.sleep(1)
     members.start(FOLLOWER)

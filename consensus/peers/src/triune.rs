@@ -27,7 +27,7 @@ fn formed() -> Recovered {
 }
 
 fn config(node: NodeId) -> Config {
-    Config { keep_entries: COMPACT_EVERY, ..Config::new(GroupId(0), node, node.0) }
+    Config { keep_bytes: COMPACT_EVERY * 128, ..Config::new(GroupId(0), node, node.0) }
 }
 
 /// A core behind its gate, its log and its state machine, which counts.

@@ -56,6 +56,7 @@ impl MemLog {
             state: stream.state.clone(),
             base: stream.base,
             runs,
+            payload_bytes: stream.entries.iter().map(|entry| entry.payload_bytes() as u64).sum(),
             last_seq: stream.last_seq,
             ..Recovered::default()
         }

@@ -142,6 +142,7 @@ impl Image {
                 _ => runs.push(EpochRange { epoch, first: index, last: index }),
             }
         }
-        Recovered { state: self.state.clone(), base: self.base, runs, holes, applied, last_seq: self.seq, formed }
+        let payload_bytes = self.entries.iter().map(|entry| entry.payload_bytes() as u64).sum();
+        Recovered { state: self.state.clone(), base: self.base, runs, holes, payload_bytes, applied, last_seq: self.seq, formed }
     }
 }

@@ -13,7 +13,8 @@
 //!    `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
-//! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are compacted first.
+//! 4. `marks` ascend in both index and bytes. They are exact for the entries that were appended since the start. Of the
+//!    recovered ones only the total size is known, so each counts as their average.
 
 use std::collections::VecDeque;
 
@@ -21,10 +22,7 @@ use triune_storage::{Entry, Epoch, EpochRange, Index, Position};
 
 #[cfg(feature = "check")]
 use super::StateHash;
-use crate::{Config, RecoverError};
-
-/// What an entry costs in the cache beyond its payload.
-pub(crate) const ENTRY_OVERHEAD_BYTES: usize = 96;
+use crate::{Config, ENTRY_OVERHEAD_BYTES, RecoverError};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
@@ -34,10 +32,12 @@ pub(crate) struct Log {
     cache: VecDeque<Entry>,
     /// Invariant: the sum of the [`cost`] of the cached entries.
     cache_bytes: usize,
-    /// Bytes appended since the start.
+    /// The [`cost`] of all entries that were recovered or appended.
     appended: u64,
-    /// Pairs of an index and the value of `appended` after it, one per [`MARK_BYTES`]. They limit retention by size.
+    /// Pairs of an index and the value of `appended` after it. They limit retention by size.
     marks: VecDeque<(Index, u64)>,
+    /// The distance between two marks.
+    mark_bytes: u64,
 }
 
 impl Log {
@@ -70,7 +70,23 @@ impl Log {
             cache_bytes: 0,
             appended: 0,
             marks: VecDeque::new(),
+            mark_bytes: MARK_BYTES_MAX,
         }
+    }
+
+    /// Counts the recovered entries, which have `payload_bytes` together, towards [`Config::keep_bytes`]. Otherwise
+    /// each restart would let the log grow by that much again.
+    pub(super) fn measure(&mut self, cfg: &Config, payload_bytes: u64) {
+        self.mark_bytes = (cfg.keep_bytes / MARKS).min(MARK_BYTES_MAX);
+        let count = self.last.index.0 - self.base.index.0;
+        let Some(average) = payload_bytes.checked_div(count) else { return };
+
+        let entry_bytes = average.saturating_add(ENTRY_OVERHEAD_BYTES as u64);
+        for before in (0..count).step_by(count.div_ceil(MARKS) as usize) {
+            self.marks.push_back((Index(self.base.index.0 + before), before.saturating_mul(entry_bytes)));
+        }
+        self.appended = count.saturating_mul(entry_bytes);
+        self.marks.push_back((self.last.index, self.appended));
     }
 
     pub(crate) const fn base(&self) -> Position {
@@ -150,16 +166,16 @@ impl Log {
         }
         let bytes = cost(&entry);
         self.cache_bytes += bytes;
-        self.appended += bytes as u64;
-        if self.appended - self.marks.back().map_or(0, |(_, at)| *at) >= MARK_BYTES {
+        self.appended = self.appended.saturating_add(bytes as u64);
+        if self.appended - self.marks.back().map_or(0, |(_, at)| *at) >= self.mark_bytes {
             self.marks.push_back((position.index, self.appended));
         }
         self.cache.push_back(entry);
         self.last = position;
     }
 
-    /// The greatest index after which at least `bytes` were appended, to within [`MARK_BYTES`]. 0 if there is none.
-    pub(crate) fn index_bytes_back(&self, bytes: u64) -> Index {
+    /// The greatest index after which at least `bytes` were appended, to within one mark. 0 if there is none.
+    fn index_bytes_back(&self, bytes: u64) -> Index {
         let far_enough = self.marks.partition_point(|(_, appended)| self.appended - appended >= bytes);
         let newest = far_enough.checked_sub(1).and_then(|at| self.marks.get(at));
         newest.map_or(Index::ZERO, |(index, _)| *index)
@@ -187,7 +203,7 @@ impl Log {
 
     /// Replaces the whole log with a snapshot at `base`.
     pub(crate) fn reset(&mut self, base: Position) {
-        *self = Self::new(base);
+        *self = Self { mark_bytes: self.mark_bytes, ..Self::new(base) };
     }
 
     /// Makes `upto` the new base. The log must contain that index.
@@ -266,27 +282,24 @@ impl Log {
     /// The index up to which the log may be compacted, given that `upto` is durably applied. `None` if that frees
     /// nothing.
     ///
-    /// The entries within `keep_entries` and `keep_bytes` stay for lagging followers. `retained` has an index for each
+    /// The entries within `keep_bytes` stay for lagging followers. `retained` has an index for each
     /// peer that is catching up from a snapshot (see [`super::Progress::retained_index`]). The entries above it stay
-    /// within wider limits, or that peer would need another snapshot immediately.
+    /// within a wider limit, or that peer would need another snapshot immediately.
     pub(crate) fn release_target(
         &self,
         cfg: &Config,
         upto: Index,
         retained: impl Iterator<Item = Index>,
     ) -> Option<Index> {
-        let entries_max = cfg.keep_entries.max(RETAINED_ENTRIES_MIN).saturating_mul(8);
-        let mut oldest = self.base.index.max(Index(upto.0.saturating_sub(entries_max)));
-        if cfg.keep_bytes > 0 {
-            oldest = oldest.max(self.index_bytes_back(cfg.keep_bytes.saturating_mul(4)));
-        }
+        let retained_bytes = cfg.keep_bytes.saturating_mul(4).max(RETAINED_BYTES_MIN);
+        let oldest = self.base.index.max(self.index_bytes_back(retained_bytes));
         // An index below `oldest` is ignored, so that one slow peer cannot fill the disk.
         let target = retained.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
         (target > self.base.index).then_some(target)
     }
 
     /// The compaction target on a full disk, where keeping entries for lagging peers would block all writes. `in_step`
-    /// has the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limits.
+    /// has the matched indexes of the followers that are keeping up. Only their entries stay, within the usual limit.
     /// Other followers need a snapshot later.
     pub(crate) fn forced_release_target(
         &self,
@@ -298,16 +311,15 @@ impl Log {
         (target > self.base.index).then_some(target)
     }
 
-    /// The newest index ≤ `upto` that lies outside `keep_entries` or `keep_bytes`.
+    /// The newest index ≤ `upto` that lies outside `keep_bytes`.
     fn beyond_keep(&self, cfg: &Config, upto: Index) -> Index {
-        let beyond = Index(upto.0.saturating_sub(cfg.keep_entries));
-        if cfg.keep_bytes == 0 { beyond } else { beyond.max(self.index_bytes_back(cfg.keep_bytes).min(upto)) }
+        self.index_bytes_back(cfg.keep_bytes).min(upto)
     }
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // Byte marks matter only for logs far larger than any searched scope.
-        let Self { base, last, runs, cache, cache_bytes: _, appended: _, marks: _ } = self;
+        let Self { base, last, runs, cache, cache_bytes: _, appended: _, marks: _, mark_bytes: _ } = self;
         hash.position(*base);
         hash.position(*last);
         hash.each(runs.iter(), |hash, EpochRange { epoch, first, last }| {
@@ -335,14 +347,15 @@ impl Log {
     }
 }
 
-/// Replaces a smaller `keep_entries` in the limit for the receiver of a snapshot.
-const RETAINED_ENTRIES_MIN: u64 = 1_024;
+/// The least that the receiver of a snapshot may hold. Even with a tiny `keep_bytes`, it must be able to catch up.
+const RETAINED_BYTES_MIN: u64 = 8 << 20;
 
 /// What an idle replica caches at most. A follower that lags by more after a change of leader is served from the disk.
 const APPLIED_BYTES_MAX: usize = 1 << 20;
 
-/// The granularity of the log's size accounting.
-const MARK_BYTES: u64 = 1 << 20;
+/// The log's size is known to within this fraction of `keep_bytes`, and to within [`MARK_BYTES_MAX`].
+const MARKS: u64 = 512;
+const MARK_BYTES_MAX: u64 = 1 << 20;
 
 /// The accounted size of an entry in windows and caches.
 pub(crate) fn cost(entry: &Entry) -> usize {
@@ -451,9 +464,30 @@ mod tests {
         log.release(Index(6));
         assert_eq!(log.marks.front().map(|(at, _)| *at), Some(Index(6)), "compacted entries no longer count");
         log.check_invariants();
-        let recovered =
-            Log::recover(Position::ZERO, vec![EpochRange { epoch: Epoch(1), first: Index(1), last: Index(9) }]);
-        assert_eq!(recovered.expect("whole").index_bytes_back(0), Index::ZERO, "earlier entries are not counted");
+    }
+
+    #[test]
+    fn small_entries_stay_until_they_fill_the_limit_however_many_they_are() {
+        let cfg = Config { keep_bytes: 50_000 * ENTRY_OVERHEAD_BYTES as u64, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let mut log = log(&[]);
+        log.measure(&cfg, 0);
+        (1..=50_000).for_each(|index| log.append(entry(1, index)));
+        assert_eq!(log.release_target(&cfg, Index(50_000), std::iter::empty()), None);
+
+        (50_001..=60_000).for_each(|index| log.append(entry(1, index)));
+        let target = log.release_target(&cfg, Index(60_000), std::iter::empty()).expect("the log is too long");
+        assert!((9_900..=10_000).contains(&target.0), "{target:?}");
+    }
+
+    #[test]
+    fn recovered_entries_count_towards_the_limit() {
+        let cfg = Config { keep_bytes: 4 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let runs = vec![EpochRange { epoch: Epoch(1), first: Index(1), last: Index(9) }];
+        let mut log = Log::recover(Position::ZERO, runs).expect("whole");
+        log.measure(&cfg, 9 << 20);
+        assert_eq!(log.release_target(&cfg, Index(9), std::iter::empty()), Some(Index(5)));
+        log.append(Entry { sections: vec![vec![0; 2 << 20].into()], ..entry(1, 10) });
+        assert_eq!(log.release_target(&cfg, Index(10), std::iter::empty()), Some(Index(7)));
     }
 
     #[test]

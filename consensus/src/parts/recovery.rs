@@ -6,7 +6,7 @@ use triune_storage::{Index, Position};
 use triune_transport::NodeId;
 
 use super::{Batch, ConfigStack, Intact, Log, intact};
-use crate::{Configuration, RecoverError, Recovered};
+use crate::{Config, Configuration, RecoverError, Recovered};
 
 /// The index that the state machine has durably applied. It is before the start of the log if the state was lost.
 pub(crate) fn recover_applied(from: &Recovered) -> Index {
@@ -22,9 +22,10 @@ pub(crate) fn check_state(applied: Index, log: &Log, config: &Configuration, nod
 }
 
 /// Returns the intact part of the log and, if the rest is corrupt, its first and last index.
-pub(crate) fn recover_log(from: &Recovered) -> Result<(Log, Option<(Index, Index)>), RecoverError> {
+pub(crate) fn recover_log(cfg: &Config, from: &Recovered) -> Result<(Log, Option<(Index, Index)>), RecoverError> {
     let Intact { base, runs, lost } = intact(from);
-    let log = Log::recover(base, runs)?;
+    let mut log = Log::recover(base, runs)?;
+    log.measure(cfg, from.payload_bytes);
     // A replica that has forgotten its promises could vote twice in one epoch.
     if from.state.is_none() && log.last() != Position::ZERO && from.applied.is_none() {
         return Err(RecoverError::Inconsistent("the log has entries but the hard state is missing"));

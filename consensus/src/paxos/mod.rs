@@ -191,7 +191,7 @@ impl Protocol for Paxos {
         }
 
         let mut state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
-        let (mut log, lost) = recover_log(&from)?;
+        let (mut log, lost) = recover_log(&cfg, &from)?;
         let applied = recover_applied(&from);
         let last = log.last().index;
         let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;

@@ -178,7 +178,7 @@ impl Protocol for Raft {
     fn recover(cfg: Config, now: Nanos, from: Recovered) -> Result<Self, RecoverError> {
         cfg.validate()?;
         let state = from.state.clone().map(HardState::decode).transpose()?;
-        let (mut log, lost) = recover_log(&from)?;
+        let (mut log, lost) = recover_log(&cfg, &from)?;
         let applied = recover_applied(&from);
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;

@@ -128,7 +128,7 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
     cfg.cache_bytes_max = one_of(rng, &[0, 400, 32 << 20]);
     cfg.uncommitted_bytes_max = one_of(rng, &[1_000, 64 << 20]);
     cfg.chunk_bytes_max = one_of(rng, &[10, 50, 1 << 20]);
-    cfg.keep_entries = one_of(rng, &[0, 4, 100]);
+    cfg.keep_bytes = one_of(rng, &[0, 450, 11_000]);
     cfg.promote_lag_max = 10;
     cfg.election_max = Nanos::from_millis(one_of(rng, &[1_020, 1_300, 2_000]));
     cfg.quiesce_after = one_of(rng, &[0, 1, 2, 5]);

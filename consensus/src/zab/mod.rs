@@ -161,7 +161,7 @@ impl Protocol for Zab {
         }
 
         let state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
-        let (mut log, lost) = recover_log(&from)?;
+        let (mut log, lost) = recover_log(&cfg, &from)?;
         let applied = recover_applied(&from);
         let (mut configs, mut batch) = recover_configs(&from, &mut log, state.configs)?;
         if let Some((first, last)) = lost {

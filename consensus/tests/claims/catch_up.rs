@@ -13,7 +13,7 @@ use crate::pump::Pump;
 /// its link to the follower lasts for less time than a snapshot takes.
 fn one_snapshot_is_enough<S: Subject>(reconnects: bool) {
     let mut pump = Pump::<S>::with(3, |cfg| {
-        (cfg.keep_entries, cfg.chunk_bytes_max, cfg.append_bytes_max, cfg.inflight_msgs_max) = (8, 1, 1, 2);
+        (cfg.keep_bytes, cfg.chunk_bytes_max, cfg.append_bytes_max, cfg.inflight_msgs_max) = (800, 1, 1, 2);
     });
     let leader = pump.elect();
     let follower = NodeId(leader.0 % 3 + 1);
@@ -60,7 +60,7 @@ fn one_snapshot_is_enough_in_zab() {
 
 /// The new leader has never heard from the old one, and has compacted the start of its log.
 fn a_former_leader_needs_no_snapshot<S: Subject>() {
-    let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_entries = 8);
+    let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_bytes = 800);
     let former = pump.elect();
     for value in 0..40 {
         pump.put(former, 0, value);

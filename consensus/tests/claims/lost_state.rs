@@ -11,7 +11,7 @@ use crate::pump::Pump;
 /// Stops a cluster whose third replica has missed `missed` writes, and deletes the state of its leader. Returns that
 /// replica, the intact one and the lagging one.
 fn lose_state<S: Subject>(missed: u64) -> (Pump<S>, [NodeId; 3]) {
-    let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_entries = 8);
+    let mut pump = Pump::<S>::with(3, |cfg| cfg.keep_bytes = 800);
     let corrupt = pump.elect();
     let [intact, lagging] = [0, 1].map(|n| NodeId((corrupt.0 + n) % 3 + 1));
     for value in 0..WRITES {

@@ -18,7 +18,7 @@ const E: NodeId = NodeId(5);
 /// C has acknowledged entries 2 to 4 to B, but the other three have since decided A's older entry 2.
 /// Returns one of those three that does not lead and can reach C, and a delayed heartbeat from B to C.
 fn acknowledged_to_a_deposed_leader() -> (Pump<Paxos>, NodeId, PaxosMsg) {
-    let mut pump = Pump::with(5, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(5, |cfg| cfg.keep_bytes = 0);
     pump.pass(Nanos::from_millis(400));
     lead(&mut pump, A);
     pump.put(A, 0, 1);
@@ -78,7 +78,7 @@ fn a_deposed_leader_does_not_cause_a_lost_disk_report() {
 
 #[test]
 fn a_removed_replica_stops_fetching_snapshots() {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(3, |cfg| cfg.keep_bytes = 0);
     pump.pass(Nanos::from_millis(400));
     lead(&mut pump, A);
     pump.put(A, 0, 1);

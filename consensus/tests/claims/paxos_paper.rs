@@ -598,7 +598,7 @@ fn a_leader_does_not_outbid_its_successor() {
 /// A replica that is far behind is sent a snapshot, and the log after it.
 #[test]
 fn a_lagging_replica_gets_a_snapshot() {
-    let mut pump = connected_cluster(Pump::with(3, |cfg| (cfg.keep_entries, cfg.keep_bytes) = (0, 0)));
+    let mut pump = connected_cluster(Pump::with(3, |cfg| cfg.keep_bytes = 0));
     lead(&mut pump, A);
     pump.isolate(C);
     for value in 0..50 {

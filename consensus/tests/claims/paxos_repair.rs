@@ -191,7 +191,7 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
 
 #[test]
 fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
-    let mut pump = written(|cfg| cfg.keep_entries = 0);
+    let mut pump = written(|cfg| cfg.keep_bytes = 0);
     corrupt_entries(&mut pump, B, 3, 3);
     pump.checkpoint(A);
     pump.restart(B);
@@ -206,7 +206,7 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 
 #[test]
 fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
-    let mut pump = written(|cfg| cfg.keep_entries = 0);
+    let mut pump = written(|cfg| cfg.keep_bytes = 0);
     pump.checkpoint(A);
     let base = pump.view(A).base.index;
     pump.put(A, 0, 77);
@@ -227,7 +227,7 @@ fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
 
 #[test]
 fn a_migration_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
-    let mut pump = written(|cfg| cfg.keep_entries = 0);
+    let mut pump = written(|cfg| cfg.keep_bytes = 0);
     pump.cut.extend([(A, C), (C, A)]);
     pump.put(A, 0, 11);
     pump.pass(Nanos::from_secs(2));

@@ -747,7 +747,7 @@ fn a_candidate_of_a_joint_configuration_needs_both_majorities() {
 /// 5.1: a replica that needs compacted entries gets a snapshot, then the entries above it.
 #[test]
 fn a_replica_far_behind_gets_a_snapshot_and_the_rest() {
-    let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.chunk_bytes_max) = (0, 32));
+    let mut pump = Pump::with(3, |cfg| (cfg.keep_bytes, cfg.chunk_bytes_max) = (0, 32));
     let leader = pump.elect_this(1);
     pump.isolate(NodeId(3));
     for value in 1..=20 {

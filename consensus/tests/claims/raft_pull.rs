@@ -268,7 +268,7 @@ fn a_follower_with_an_active_leader_serves_no_pull() {
 /// A log compacted beyond the candidate's end cannot help it, and the requests stop.
 #[test]
 fn compacted_entries_cannot_be_pulled() {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(3, |cfg| cfg.keep_bytes = 0);
     let leader = pump.elect_this(1);
     pump.isolate(NodeId(3));
     put(&mut pump, leader, 1..=5);

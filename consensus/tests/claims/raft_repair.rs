@@ -202,7 +202,7 @@ fn a_hole_at_what_is_applied_costs_nothing_later() {
 
 #[test]
 fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
-    let mut pump = written(10, |cfg| cfg.keep_entries = 0);
+    let mut pump = written(10, |cfg| cfg.keep_bytes = 0);
     corrupt_entries(&mut pump, 2, 3, 3);
     pump.nodes.get_mut(&NodeId(1)).unwrap().checkpoint();
     pump.settle();
@@ -219,7 +219,7 @@ fn a_log_that_does_not_reach_back_is_replaced_by_a_snapshot() {
 #[test]
 fn a_repair_gets_a_newer_snapshot_if_the_log_is_compacted_beyond_the_first() {
     let [leader, corrupt, other] = [1, 2, 3].map(NodeId);
-    let mut pump = written(10, |cfg| cfg.keep_entries = 0);
+    let mut pump = written(10, |cfg| cfg.keep_bytes = 0);
     pump.checkpoint(leader);
     let base = pump.view(leader).base.index;
     pump.put(leader, 0, 77);

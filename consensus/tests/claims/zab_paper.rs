@@ -389,7 +389,7 @@ fn trunc_cuts_what_the_leader_does_not_have_and_diff_brings_the_rest() {
 
 #[test]
 fn snap_is_used_when_the_missing_entries_are_released() {
-    let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.chunk_bytes_max) = (0, 10));
+    let mut pump = Pump::with(3, |cfg| (cfg.keep_bytes, cfg.chunk_bytes_max) = (0, 10));
     pump.elect_this(1);
     pump.isolate(C);
     for value in 1..=4 {
@@ -414,7 +414,7 @@ fn snap_is_used_when_the_missing_entries_are_released() {
 
 #[test]
 fn a_follower_that_lags_behind_the_released_log_is_synchronised_again() {
-    let mut pump = Pump::with(3, |cfg| (cfg.keep_entries, cfg.inflight_msgs_max) = (0, 1));
+    let mut pump = Pump::with(3, |cfg| (cfg.keep_bytes, cfg.inflight_msgs_max) = (0, 1));
     pump.elect_this(1);
     // One proposal is in progress to C, whose response is late; the rest waits for the window, and is compacted.
     for value in 1..=4 {
@@ -430,7 +430,7 @@ fn a_follower_that_lags_behind_the_released_log_is_synchronised_again() {
 
 /// The leader A has crashed. C is isolated and has missed an entry, which B has compacted.
 fn leaderless_with_c_behind_a_snapshot() -> Pump {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(3, |cfg| cfg.keep_bytes = 0);
     pump.elect_this(1);
     pump.isolate(C);
     pump.put(A, 0, 1);
@@ -966,7 +966,7 @@ fn constrained_the_one_that_reaches_a_quorum_leads_with_an_older_history() {
 
 #[test]
 fn constrained_the_one_that_reaches_a_quorum_pulls_a_snapshot_where_the_rest_is_released() {
-    let mut pump = Pump::with(5, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(5, |cfg| cfg.keep_bytes = 0);
     pump.elect_this(5);
     pump.isolate(C);
     for value in 1..=3 {
@@ -985,7 +985,7 @@ fn constrained_the_one_that_reaches_a_quorum_pulls_a_snapshot_where_the_rest_is_
 
 #[test]
 fn a_candidate_that_cannot_store_the_snapshot_lets_another_win() {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_entries = 0);
+    let mut pump = Pump::with(3, |cfg| cfg.keep_bytes = 0);
     pump.elect_this(1);
     pump.isolate(C);
     pump.put(A, 0, 1);

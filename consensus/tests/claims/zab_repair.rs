@@ -166,7 +166,7 @@ fn corruption_below_the_applied_index_needs_no_repair() {
 
 #[test]
 fn a_history_that_does_not_reach_back_is_replaced_by_a_snapshot() {
-    let mut pump = written(10, |cfg| cfg.keep_entries = 0);
+    let mut pump = written(10, |cfg| cfg.keep_bytes = 0);
     corrupt_entries(&mut pump, 2, 3, 3);
     pump.nodes.get_mut(&NodeId(1)).unwrap().checkpoint();
     pump.settle();

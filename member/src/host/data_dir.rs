@@ -329,16 +329,17 @@ fn wal_config(disk: &dyn Disk, identity: &Identity, settings: &Settings) -> WalC
 
 /// The disk space that the log may use beyond what it needs.
 pub(super) struct LogShare {
-    /// Bytes kept for lagging members; 0 means no limit.
+    /// Bytes kept for lagging members.
     pub(super) keep_bytes: u64,
     /// Freed segments kept for reuse.
     pub(super) spares: usize,
 }
 
-/// Limits the log on a small disk, where it would otherwise leave too little space for the state.
+/// Limits the log on a small disk or with little memory, where it would otherwise leave too little for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
-    let keep_bytes = settings.consensus.log_bytes_max;
+    // The log's index is in memory. If all entries are tiny, it takes an eighth of their size, so 1/32 of the budget.
+    let keep_bytes = settings.consensus.log_bytes_max.min(settings.memory.0 / 4);
     // A disk of unknown size gets the limits of a large one.
     let Ok(Some(space)) = disk.space() else {
         return LogShare { keep_bytes, spares: spares_within(SPARE_BYTES_MAX) };

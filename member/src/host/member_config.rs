@@ -46,7 +46,6 @@ pub(super) fn member_config(
         election_min: Nanos::from(consensus.election_timeout),
         election_max: Nanos::from(2 * consensus.election_timeout),
         priority: consensus.priority,
-        keep_entries: consensus.snapshot_entries,
         keep_bytes: data_dir::log_share(&*host.disk, settings).keep_bytes,
         snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
         batch_after: BATCH_AFTER,
@@ -66,8 +65,6 @@ pub(super) fn member_config(
     let log_keep = Nanos::from(consensus.log_retention);
     let flush_bytes = settings.memory.buffer_bytes(usual.flush_bytes);
     let deferred_flush_bytes = settings.memory.buffer_bytes(usual.deferred_flush_bytes);
-    // 0 means that the log has no limit on its size.
-    let log_bytes_max = if replica.keep_bytes == 0 { u64::MAX } else { replica.keep_bytes };
     let largest_request_bytes = host.request_bytes_max.max(host.reserved_request_bytes);
     let limits = MemberLimits {
         request_bytes_max: host.request_bytes_max,
@@ -81,7 +78,7 @@ pub(super) fn member_config(
         flush_bytes,
         // The log cannot drop an entry before its flush. So a deferred one keeps within the log's limits on time and size.
         deferred_flush_every: usual.deferred_flush_every.min(log_keep).max(usual.flush_every),
-        deferred_flush_bytes: deferred_flush_bytes.min((log_bytes_max / 8) as usize).max(flush_bytes),
+        deferred_flush_bytes: deferred_flush_bytes.min((replica.keep_bytes / 8) as usize).max(flush_bytes),
         postponed_flush_every: usual.postponed_flush_every.min(log_keep),
         member_stable_for: Nanos::from(consensus.stabilization_time),
         replace_after: Nanos::from(consensus.replace_after),

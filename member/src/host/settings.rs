@@ -75,7 +75,6 @@ impl Settings {
         ensure(!self.peer_addr.is_empty(), "node.initial_cluster", "a list that includes this member")?;
         ensure(are_unique, "node.initial_cluster", "another name and address for each member")?;
         ensure(SEGMENT_BYTES.contains(&storage.segment_bytes), "storage.segment_size", SEGMENT_SIZES)?;
-        ensure(consensus.snapshot_entries > 0, "consensus.snapshot_entries", "a positive integer")?;
         ensure(!consensus.heartbeat_interval.is_zero(), "consensus.heartbeat_interval", "a positive duration")?;
         ensure(consensus.log_retention.as_secs() > 0, "consensus.log_retention", "at least 1s")?;
         ensure(storage.purge_interval.as_secs() > 0, "storage.purge_interval", "at least 1s")?;
@@ -143,9 +142,8 @@ crate::settings! {
         /// replacement
         replace_after: Duration = replace_after,
             shared("consensus.replace_after", "consensus-replace-after", "5m").named("DURATION");
-        /// Number of log entries retained for lagging followers; a follower further behind receives a snapshot
-        snapshot_entries: u64 = positive, local("consensus.snapshot_entries", "consensus-snapshot-entries", "10000");
-        /// Maximum size of the log retained for lagging followers, capped at an eighth of the disk; 0 means no limit
+        /// Maximum size of the log retained for lagging followers; a follower further behind receives a snapshot. Capped
+        /// at an eighth of the disk and a quarter of the memory budget
         log_bytes_max: u64 = size,
             local("consensus.log_retention_size", "consensus-log-retention-size", "512MiB").named("SIZE");
         /// How long the log is retained for lagging followers; an entry is deleted within three times this period

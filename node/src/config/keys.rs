@@ -109,7 +109,6 @@ mod tests {
             ("etcd.txn_ops_max", "COUNT"),
             ("etcd.connections_max", "COUNT"),
             ("consensus.election_timeout", "DURATION"),
-            ("consensus.snapshot_entries", "COUNT"),
         ] {
             assert_eq!(find(path).map(value_name), Some(name), "{path}");
         }

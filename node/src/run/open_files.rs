@@ -19,11 +19,7 @@ impl OpenFiles {
     /// The maximum number of connections on all client ports together.
     pub(super) fn for_clients(self, config: &Resolved) -> usize {
         // Each log segment is open, and the log grows to four times its usual size while a member catches up.
-        let segments = match config.consensus.log_bytes_max {
-            // 0 means that the log has no size limit. The `min` below then keeps half of the files for storage.
-            0 => u64::MAX,
-            bytes => bytes / config.storage.segment_bytes * 4,
-        };
+        let segments = config.consensus.log_bytes_max / config.storage.segment_bytes * 4;
         (self.0 - segments.saturating_add(RESERVED).min(self.0 / 2)) as usize
     }
 

@@ -9,12 +9,12 @@ use triune_mq::RawRecord;
 use triune_mq::internal::{Append, NewTopic, store as mq};
 use triune_transport::{Channel, Nanos};
 
-use super::kit::{Cluster, put};
+use super::kit::{Cluster, LONG_LOG, put};
 use crate::typed::Reply;
 
 #[test]
 fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
-    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1024, ..MemberLimits::default() }, 10);
+    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1024, ..MemberLimits::default() }, 2_000);
     c.settle();
     c.hold_flushes = true;
     let value = "x".repeat(1 << 20);
@@ -31,7 +31,7 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
 #[test]
 fn the_cache_defers_a_flush_for_a_bounded_time_and_size_unless_another_store_changes() {
     let limits = MemberLimits { flush_bytes: 1_000, deferred_flush_bytes: 4_000, ..MemberLimits::default() };
-    let mut c = Cluster::with(1, limits, 10);
+    let mut c = Cluster::with(1, limits, 2_000);
     c.settle();
     let set = |len: usize| {
         let commands = format!("SET k {}\n", "x".repeat(len)).into();
@@ -47,7 +47,7 @@ fn the_cache_defers_a_flush_for_a_bounded_time_and_size_unless_another_store_cha
 
 #[test]
 fn a_flush_of_many_partitions_waits_for_a_bounded_time_and_size_unless_it_is_needed() {
-    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1 << 20, ..MemberLimits::default() }, 10);
+    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1 << 20, ..MemberLimits::default() }, 2_000);
     c.settle();
     let topics = vec![NewTopic::new("wide", 3_000), NewTopic::new("other", 1)];
     c.call(0, Call::write(mq::Op::CreateTopics(topics))).unwrap();
@@ -99,7 +99,7 @@ fn seconds_to_flush(c: &mut Cluster, calls: Vec<Call>) -> u64 {
 
 #[test]
 fn an_installed_snapshot_is_followed_by_a_flush() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 2);
+    let mut c = Cluster::with(3, MemberLimits::default(), 400);
     c.settle();
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     c.stop(follower);
@@ -123,7 +123,7 @@ fn compact(revision: i64) -> Call {
 #[test]
 fn commands_with_deferred_responses_leave_the_window_and_are_not_resent() {
     // Space for any one of the commands below, but not for all the compactions.
-    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, 10_000);
+    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, LONG_LOG);
     c.settle();
     let n = c.a_follower();
     c.hold_flushes = true;

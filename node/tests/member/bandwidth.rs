@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 1_000_000;
 fn slow_clusters() -> impl Iterator<Item = Cluster> {
     [ProtocolKind::Raft, ProtocolKind::Paxos, ProtocolKind::Zab].into_iter().map(|protocol| {
         println!("{protocol:?}");
-        let mut c = Cluster::with_protocols(3, MemberLimits::default(), 10_000, protocol.into());
+        let mut c = Cluster::with_protocols(3, MemberLimits::default(), LONG_LOG, protocol.into());
         c.settle();
         c.bytes_per_s = Some(400_000);
         c

@@ -19,7 +19,7 @@ const STEP: Nanos = Nanos::from_millis(250);
 /// Three members whose leaders are spread, and the leader of group 0.
 fn cluster(protocol: ProtocolKind, data_groups: u32) -> (Cluster, usize) {
     let mut c =
-        Cluster::with_protocols(3, MemberLimits::default(), 10_000, protocol.into()).with_data_groups(data_groups);
+        Cluster::with_protocols(3, MemberLimits::default(), LONG_LOG, protocol.into()).with_data_groups(data_groups);
     c.run_for(secs(6));
     let leader = c.leader().unwrap();
     (c, leader)
@@ -246,7 +246,7 @@ fn a_leader_whose_entries_take_seconds_to_commit_is_not_slow() {
 fn a_leader_may_take_seconds_longer_for_one_entry_than_its_followers_but_not_forever() {
     let mut limits = Limits::default();
     limits.stores.cache.turn_budget = Budget(4_000);
-    let mut c = Cluster::with(3, limits, 10_000);
+    let mut c = Cluster::with(3, limits, LONG_LOG);
     c.run_for(secs(6));
     let leader = c.leader().unwrap();
     let before = terms(&c);

@@ -28,7 +28,7 @@ fn read(c: &mut Cluster, n: usize, group: GroupId) -> Result<u64, RequestError> 
 
 /// A cluster with one data group. The counter is 20 in both groups, and the logs are compacted.
 fn cluster(protocol: ProtocolKind) -> Cluster {
-    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 2, protocol.into()).with_data_groups(1);
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 400, protocol.into()).with_data_groups(1);
     c.expects_divergence = true;
     for _ in 0..20 {
         c.call(0, increment(FIRST_GROUP)).unwrap();

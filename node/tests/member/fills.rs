@@ -6,14 +6,14 @@ use triune_cache::internal::txn::{Step, Txn};
 use triune_member::api::{Call, Consistency};
 use triune_member::testing::MemberLimits;
 
-use super::kit::{Cluster, put};
+use super::kit::{Cluster, LONG_LOG, put};
 use super::serving::secs;
 use crate::typed::{Reply, read_call};
 
 #[test]
 fn a_token_and_its_revocation_survive_a_failover_and_a_restart_of_all_members() {
     for protocol in ["raft", "paxos", "zab"] {
-        let c = &mut Cluster::with_protocols(3, MemberLimits::default(), 10_000, protocol.parse().unwrap());
+        let c = &mut Cluster::with_protocols(3, MemberLimits::default(), LONG_LOG, protocol.parse().unwrap());
         c.settle();
         let leader = c.leader().unwrap();
         let follower = c.a_follower();
@@ -48,7 +48,7 @@ fn a_token_and_its_revocation_survive_a_failover_and_a_restart_of_all_members() 
 
 #[test]
 fn a_snapshot_has_the_tokens() {
-    let c = &mut Cluster::with(3, MemberLimits::default(), 1);
+    let c = &mut Cluster::with(3, MemberLimits::default(), 200);
     c.settle();
     let leader = c.leader().unwrap();
     let behind = c.a_follower();

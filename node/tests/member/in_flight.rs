@@ -27,7 +27,7 @@ impl Clock for Now {
 fn distant(protocols: Protocols) -> Cluster {
     let mut limits = Limits::default();
     limits.stores.cache.turn_budget = triune_cache::internal::Budget(20_000_000);
-    let mut c = Cluster::with_protocols(3, limits, 10_000, protocols);
+    let mut c = Cluster::with_protocols(3, limits, LONG_LOG, protocols);
     c.latency = Nanos(ROUND_TRIP.0 / 2);
     c.settle();
     for n in 0..3 {

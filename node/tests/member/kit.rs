@@ -28,6 +28,9 @@ use crate::typed::{Reply, StoreLimits, read_call};
 
 pub(super) type Answered = (Header, Result<Reply, RequestError>);
 
+/// A [`Config::keep_bytes`] that no test reaches.
+pub(super) const LONG_LOG: u64 = 512 << 20;
+
 /// One group's part of the log.
 #[derive(Default)]
 struct Stream {
@@ -132,9 +135,8 @@ pub(super) struct Cluster {
     pub(super) limits: MemberLimits,
     /// The stores of members that are started from now on.
     pub(super) stores: StoreList,
-    pub(super) keep_entries: u64,
-    /// Replaces the [`Config::keep_bytes`] of members that are started from now on.
-    pub(super) keep_bytes: Option<u64>,
+    /// The [`Config::keep_bytes`] of members that are started from now on.
+    pub(super) keep_bytes: u64,
     /// The newest cluster version of members that are started from now on.
     pub(super) version_max: ClusterVersion,
     /// Members that are started from now on are assigned to this many zones round-robin.
@@ -152,17 +154,17 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(count: u64) -> Self {
-        Self::with(count, MemberLimits::default(), 10_000)
+        Self::with(count, MemberLimits::default(), LONG_LOG)
     }
 
-    pub(super) fn with(count: u64, limits: impl Into<Limits>, keep_entries: u64) -> Self {
-        Self::with_protocols(count, limits, keep_entries, Protocols::default())
+    pub(super) fn with(count: u64, limits: impl Into<Limits>, keep_bytes: u64) -> Self {
+        Self::with_protocols(count, limits, keep_bytes, Protocols::default())
     }
 
     pub(super) fn with_protocols(
         count: u64,
         limits: impl Into<Limits>,
-        keep_entries: u64,
+        keep_bytes: u64,
         protocols: Protocols,
     ) -> Self {
         let Limits { member: limits, stores } = limits.into();
@@ -218,8 +220,7 @@ impl Cluster {
             held: Vec::new(),
             limits,
             stores: stores.list().with::<Counter>(()),
-            keep_entries,
-            keep_bytes: None,
+            keep_bytes,
             version_max: ClusterVersion::NEWEST,
             zones: 0,
             wall_ms: 1_700_000_000_000,
@@ -240,10 +241,10 @@ impl Cluster {
         cluster
     }
 
-    /// Gives a new cluster this many data groups. All groups together then keep only 8 KiB of their logs for followers.
+    /// Gives a new cluster this many data groups. All groups together then keep at most 16 KiB of their logs for followers.
     pub(super) fn with_data_groups(mut self, total: u32) -> Self {
         if total > 0 {
-            self.keep_bytes = Some(8 << 10);
+            self.keep_bytes = self.keep_bytes.min(16 << 10);
             (0..self.nodes.len()).for_each(|n| self.stop(n));
             (0..self.nodes.len()).for_each(|n| self.start(n));
             self.add_data_groups(total);
@@ -321,8 +322,7 @@ impl Cluster {
         let mut replica = Config::new(GroupId(0), node.id, boot);
         replica.batch_after = self.batch_after;
         replica.priority = self.priority;
-        replica.keep_entries = self.keep_entries;
-        replica.keep_bytes = self.keep_bytes.unwrap_or(replica.keep_bytes);
+        replica.keep_bytes = self.keep_bytes;
         let mut addrs = ClientAddrs::default();
         addrs.set(ClientAddrs::ZONE, n.checked_rem(self.zones).map(|zone| format!("z{zone}")).unwrap_or_default());
         let config = MemberConfig {

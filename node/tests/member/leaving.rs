@@ -6,7 +6,7 @@ use triune_member::placement::{FIRST_DATA_GROUP, Throttle};
 use triune_member::testing::{self, MemberLimits};
 use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
-use super::kit::{Cluster, put};
+use super::kit::{Cluster, LONG_LOG, put};
 use super::placement::{balance, holders};
 
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
@@ -15,7 +15,7 @@ const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
 fn ready(count: u64, data_groups: u32, protocol: &str) -> Cluster {
     let protocols = protocol.parse().unwrap();
     let mut c =
-        Cluster::with_protocols(count, MemberLimits::default(), 10_000, protocols).with_data_groups(data_groups);
+        Cluster::with_protocols(count, MemberLimits::default(), LONG_LOG, protocols).with_data_groups(data_groups);
     c.settle();
     assert!(commits(&mut c, 0));
     c

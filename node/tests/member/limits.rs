@@ -26,7 +26,7 @@ fn level(c: &mut Cluster, n: usize) -> Option<Level> {
 fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_leads() {
     let mut limits = MemberLimits::default();
     limits.shared.set(triune_member::limits::AUTH_RECORDS, 1);
-    let mut c = Cluster::with(3, limits, 4);
+    let mut c = Cluster::with(3, limits, 800);
     c.settle();
     add_role(&mut c, 0, "a").unwrap();
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
@@ -64,7 +64,7 @@ fn the_writes_of_one_store_leave_space_for_those_of_another() {
 }
 
 fn fill_with_puts(limits: MemberLimits) {
-    let mut c = Cluster::with(3, limits, 10_000);
+    let mut c = Cluster::with(3, limits, LONG_LOG);
     c.settle();
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);
@@ -78,7 +78,7 @@ fn fill_with_puts(limits: MemberLimits) {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn by_default_20_000_requests_wait() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 10_000);
+    let mut c = Cluster::with(3, MemberLimits::default(), LONG_LOG);
     c.settle();
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);
@@ -91,7 +91,7 @@ fn by_default_20_000_requests_wait() {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn by_default_one_store_gets_its_share_of_128_mib_of_waiting_writes() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 10_000);
+    let mut c = Cluster::with(3, MemberLimits::default(), LONG_LOG);
     c.settle();
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);

@@ -4,13 +4,13 @@ use triune_cache::internal::store::limits::INVALIDATION_WINDOW_MS;
 use triune_member::testing::MemberLimits;
 
 use super::fills::run;
-use super::kit::{Cluster, put};
+use super::kit::{Cluster, LONG_LOG, put};
 use super::serving::secs;
 
 #[test]
 fn a_mark_survives_a_failover_and_a_restart_of_all_members_until_its_window_ends() {
     for protocol in ["raft", "paxos", "zab"] {
-        let c = &mut Cluster::with_protocols(3, with_window(60_000), 10_000, protocol.parse().unwrap());
+        let c = &mut Cluster::with_protocols(3, with_window(60_000), LONG_LOG, protocol.parse().unwrap());
         c.settle();
         c.run_for(secs(2));
         let leader = c.leader().unwrap();
@@ -34,7 +34,7 @@ fn a_mark_survives_a_failover_and_a_restart_of_all_members_until_its_window_ends
 
 #[test]
 fn a_snapshot_has_the_marks_and_the_window() {
-    let c = &mut Cluster::with(3, with_window(3_600_000), 1);
+    let c = &mut Cluster::with(3, with_window(3_600_000), 200);
     c.settle();
     c.run_for(secs(2));
     let leader = c.leader().unwrap();

@@ -277,7 +277,7 @@ fn a_removal_that_would_stop_the_cluster_is_rejected_and_may_be_retried() {
 
 #[test]
 fn a_removal_that_relies_on_a_voter_is_rejected_until_that_voter_is_stable() {
-    let mut c = Cluster::with(3, MemberLimits { member_stable_for: secs(5), ..MemberLimits::default() }, 10_000);
+    let mut c = Cluster::with(3, MemberLimits { member_stable_for: secs(5), ..MemberLimits::default() }, LONG_LOG);
     c.settle();
     c.run_for(secs(5));
     let leader = c.leader().unwrap();

@@ -11,7 +11,7 @@ const BULK_BYTES: usize = 16 << 10;
 /// A cluster whose links carry 2 MB a second. A member's first budget is 16 times `budget_bytes_min`.
 fn cluster(budget_bytes_min: usize) -> Cluster {
     let bulk = BulkLimits { budget_bytes_min, ..BulkLimits::default() };
-    let mut c = Cluster::with(3, MemberLimits { bulk, ..MemberLimits::default() }, 10_000);
+    let mut c = Cluster::with(3, MemberLimits { bulk, ..MemberLimits::default() }, LONG_LOG);
     c.settle();
     for n in 0..3 {
         c.call(n, put("small", "0")).unwrap();

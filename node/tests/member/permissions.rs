@@ -20,7 +20,7 @@ const DENIED: Result<Reply, RequestError> = Err(RequestError::Auth(AuthError::Pe
 
 /// A cluster with authentication enabled and a user whose role has no permissions.
 fn secured() -> Cluster {
-    secure(Cluster::with(3, MemberLimits::default(), 4))
+    secure(Cluster::with(3, MemberLimits::default(), 800))
 }
 
 fn secure(mut c: Cluster) -> Cluster {
@@ -147,7 +147,7 @@ fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
 
 #[test]
 fn the_users_of_group_0_apply_to_the_data_groups() {
-    let mut c = secure(Cluster::with(1, MemberLimits::default(), 4).with_data_groups(1));
+    let mut c = secure(Cluster::with(1, MemberLimits::default(), 800).with_data_groups(1));
     let ops = triune_member::store::Ops::One(example::Op::default().into());
     let write = by_app(Call::Write { group: data_group(0), ops });
     assert_eq!(c.call(0, write.clone()), DENIED);

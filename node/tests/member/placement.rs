@@ -28,7 +28,7 @@ pub(super) struct Shape {
 
 /// Partition n of the topic `t` is in the nth data group.
 pub(super) fn placed(protocol: ProtocolKind, Shape { members, zones, data }: Shape) -> Cluster {
-    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 20, protocol.into());
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 4_000, protocol.into());
     c.zones = zones;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
@@ -149,7 +149,7 @@ fn nine_members_with_nine_data_groups_each_lead_one() {
 #[test]
 fn the_data_groups_of_one_or_two_members_gain_voters_as_the_cluster_grows() {
     for (protocol, members) in ProtocolKind::ALL.into_iter().flat_map(|protocol| [(protocol, 1), (protocol, 2)]) {
-        let c = &mut Cluster::with_protocols(members, MemberLimits::default(), 20, protocol.into()).with_data_groups(2);
+        let c = &mut Cluster::with_protocols(members, MemberLimits::default(), 4_000, protocol.into()).with_data_groups(2);
         c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 2)]))).unwrap();
         (0..2).for_each(|partition| produce(c, partition, 10));
         (members..3).for_each(|_| join(c));

@@ -18,7 +18,7 @@ const ID: &str = "a";
 fn spread() -> Cluster {
     let mut limits = Limits::default();
     limits.stores.mq.quota_bytes = 1000;
-    let mut c = Cluster::with(3, limits, 100).with_data_groups(3);
+    let mut c = Cluster::with(3, limits, 20_000).with_data_groups(3);
     c.run_for(Nanos::from_secs(10));
     write(&mut c, FIRST_GROUP, Op::CreateTopics(vec![NewTopic::new("t", 3)])).unwrap();
     c

@@ -15,7 +15,7 @@ use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
 use super::fills;
-use super::kit::{Cluster, Disk, get, put, value_of};
+use super::kit::{Cluster, Disk, LONG_LOG, get, put, value_of};
 use super::serving::{events, watch_all};
 use crate::typed::{Reply, read_call};
 
@@ -180,7 +180,7 @@ fn issue_numbers(c: &mut Cluster) -> [i64; 3] {
 }
 
 fn backup() -> StoreBatch {
-    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 10_000, "paxos".parse().unwrap());
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), LONG_LOG, "paxos".parse().unwrap());
     c.settle();
     c.call(0, put("old", "1")).unwrap();
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
@@ -222,7 +222,7 @@ fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {
 
 /// The members' clocks are `minutes` ahead of the old cluster's start.
 fn restored_as(rows: &StoreBatch, protocol: &str, size: usize, rewind: Rewind, minutes: i64) -> Cluster {
-    let mut c = Cluster::with_protocols(size as u64, MemberLimits::default(), 10_000, protocol.parse().unwrap());
+    let mut c = Cluster::with_protocols(size as u64, MemberLimits::default(), LONG_LOG, protocol.parse().unwrap());
     (0..size).for_each(|n| c.stop(n));
     c.wall_ms = c.wall_ms.saturating_add_signed(minutes * 60_000);
     restore_disks(&mut c, rows, rewind);

@@ -213,7 +213,7 @@ fn an_unflushed_state_is_replayed_to_the_same_digest() {
 
 #[test]
 fn a_member_far_behind_catches_up_by_snapshot() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 5);
+    let mut c = Cluster::with(3, MemberLimits::default(), 1_000);
     c.settle();
     let follower = c.a_follower();
     c.stop(follower);
@@ -232,7 +232,7 @@ fn a_member_far_behind_catches_up_by_snapshot() {
 
 #[test]
 fn a_member_that_has_lost_its_state_follows_the_log_only_after_the_repair() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 5);
+    let mut c = Cluster::with(3, MemberLimits::default(), 1_000);
     c.settle();
     let leader = c.leader().unwrap();
     for n in 0..50 {
@@ -260,7 +260,7 @@ fn a_member_that_has_lost_its_state_follows_the_log_only_after_the_repair() {
 
 #[test]
 fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
-    let mut c = Cluster::with(3, MemberLimits::default(), 5);
+    let mut c = Cluster::with(3, MemberLimits::default(), 1_000);
     c.settle();
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     let (l, f) = (c.nodes[leader].id, c.nodes[follower].id);
@@ -287,7 +287,7 @@ fn with_auto_compaction() -> Cluster {
     let member = MemberLimits { quota_bytes: 40_000, clears_quota_alarm: true, ..MemberLimits::default() };
     let mut limits = Limits::from(member);
     limits.stores.kv.compaction_quota_bytes = Some(40_000);
-    let mut c = Cluster::with(3, limits, 10_000);
+    let mut c = Cluster::with(3, limits, LONG_LOG);
     c.settle();
     c
 }
@@ -333,7 +333,7 @@ fn the_quotas_alarm_is_cleared_when_keys_are_deleted_even_if_its_member_is_down(
 #[test]
 fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     let limits = MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() };
-    let mut c = Cluster::with(3, limits, 10_000);
+    let mut c = Cluster::with(3, limits, LONG_LOG);
     c.settle();
     let follower = c.a_follower();
     let big = "x".repeat(1_000);
@@ -535,7 +535,7 @@ fn requests_that_break_a_rule_never_reach_the_log() {
 #[test]
 fn too_many_waiting_calls_are_rejected_and_never_proposed() {
     let limits = MemberLimits { waiting_max: 4, ..MemberLimits::default() };
-    let mut c = Cluster::with(3, limits, 10_000);
+    let mut c = Cluster::with(3, limits, LONG_LOG);
     c.settle();
     let leader = c.leader().unwrap();
     (0..3).filter(|n| *n != leader).for_each(|n| c.stop(n));

@@ -20,7 +20,7 @@ fn filled(members: u64) -> Cluster {
 
 fn filled_with(members: u64, mut limits: Limits) -> Cluster {
     limits.stores.kv.slice_work = 128;
-    let mut c = Cluster::with(members, limits, 10_000);
+    let mut c = Cluster::with(members, limits, LONG_LOG);
     c.settle();
     c.call(0, Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 30, id: LEASE }))).unwrap();
     for first in (0..KEYS).step_by(100) {
@@ -109,7 +109,7 @@ fn a_cancelled_read_stops_working() {
 fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
     let mut limits = Limits::default();
     limits.stores.kv.chunk_bytes = 1;
-    let mut c = Cluster::with(1, limits, 10_000);
+    let mut c = Cluster::with(1, limits, LONG_LOG);
     c.settle();
     c.call(0, put("k1", "old")).unwrap();
     c.call(0, put("k2", "old")).unwrap();

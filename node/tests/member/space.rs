@@ -19,7 +19,7 @@ const SECOND: Nanos = Nanos::from_secs(1);
 
 /// The topic `t` is in group 0.
 fn cluster(data_groups: u32, limits: MemberLimits) -> Cluster {
-    let mut c = Cluster::with(3, limits, 20);
+    let mut c = Cluster::with(3, limits, 4_000);
     c.run_for(Nanos::from_secs(10));
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
     if data_groups > 0 {
@@ -80,7 +80,7 @@ fn writes_stop_only_while_no_quorum_has_space() {
 fn a_quiet_log_expires_and_a_member_that_was_down_gets_a_snapshot() {
     for protocol in ["raft", "paxos", "zab"] {
         let limits = MemberLimits { log_keep: Nanos::from_secs(5), ..MemberLimits::default() };
-        let mut c = Cluster::with_protocols(3, limits, 10_000, protocol.parse().unwrap()).with_data_groups(1);
+        let mut c = Cluster::with_protocols(3, limits, LONG_LOG, protocol.parse().unwrap()).with_data_groups(1);
         c.run_for(Nanos::from_secs(10));
         let leader = c.leader().unwrap();
         let away = c.a_follower();

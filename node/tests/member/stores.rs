@@ -108,7 +108,7 @@ fn a_rejection_in_one_store_changes_no_store() {
 fn no_read_sees_a_part_of_a_commit_that_is_applied_in_slices() {
     let mut limits = Limits::default();
     limits.stores.kv.slice_work = 1;
-    let mut c = Cluster::with(1, limits, 10_000);
+    let mut c = Cluster::with(1, limits, LONG_LOG);
     c.settle();
     (0..50).for_each(|n| drop(c.call(0, put(&format!("k{n}"), "v"))));
     let delete = mvcc::DeleteRangeOp { key: "k".into(), range_end: "l".into(), ..Default::default() };

@@ -12,7 +12,7 @@ use triune_member::system::{self, SystemStore};
 use triune_member::testing::{MemberError, MemberLimits};
 use triune_transport::{Channel, NodeId};
 
-use super::kit::{Cluster, get, put, value_of};
+use super::kit::{Cluster, LONG_LOG, get, put, value_of};
 use super::serving::secs;
 use crate::counter;
 use crate::typed::Reply;
@@ -24,7 +24,7 @@ const TOO_OLD: Fatal = Fatal::TooOld { mine: OLD, cluster: NEW };
 #[test]
 fn a_new_cluster_starts_with_the_newest_version_of_its_members() {
     for version_max in [OLD, NEW] {
-        let mut c = new_cluster("raft", 10_000, version_max);
+        let mut c = new_cluster("raft", LONG_LOG, version_max);
         (0..3).for_each(|n| assert_eq!(version(&mut c, n), version_max));
     }
 }
@@ -32,7 +32,7 @@ fn a_new_cluster_starts_with_the_newest_version_of_its_members() {
 #[test]
 fn members_go_forward_and_back_until_the_version_is_raised() {
     for protocol in ["raft", "paxos", "zab"] {
-        let mut c = new_cluster(protocol, 10_000, OLD);
+        let mut c = new_cluster(protocol, LONG_LOG, OLD);
         for version_max in [NEW, OLD, NEW] {
             for n in 0..3 {
                 restart(&mut c, n, version_max);
@@ -51,7 +51,7 @@ fn members_go_forward_and_back_until_the_version_is_raised() {
 
 #[test]
 fn a_member_that_is_old_or_unreachable_prevents_raising() {
-    let mut c = new_cluster("raft", 10_000, OLD);
+    let mut c = new_cluster("raft", LONG_LOG, OLD);
     (0..2).for_each(|n| restart(&mut c, n, NEW));
     for asked in [0, 2] {
         assert!(
@@ -70,7 +70,7 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
 #[test]
 fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     let add = || Call::write(counter::Op { amount: 1, is_of_next_version: true, ..counter::Op::default() });
-    let mut c = new_cluster("raft", 10_000, OLD);
+    let mut c = new_cluster("raft", LONG_LOG, OLD);
     (0..3).for_each(|n| restart(&mut c, n, NEW));
     c.run_for(secs(5));
     let entries = c.log_len();
@@ -90,7 +90,7 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
 #[test]
 fn the_name_of_the_cluster_survives_an_upgrade() {
     let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
-    let mut c = new_cluster("raft", 10_000, OLD);
+    let mut c = new_cluster("raft", LONG_LOG, OLD);
     assert!(rejection(c.call(0, set_name("a\"b"))).contains("letters"));
     c.call(0, set_name("shop")).unwrap();
     c.run_for(secs(2));
@@ -102,7 +102,7 @@ fn the_name_of_the_cluster_survives_an_upgrade() {
 
 #[test]
 fn an_old_binary_rejects_the_data_and_leaves_it_to_a_new_one() {
-    let mut c = new_cluster("raft", 10_000, NEW);
+    let mut c = new_cluster("raft", LONG_LOG, NEW);
     c.call(0, put("k", "v")).unwrap();
     c.run_for(secs(2));
     c.stop(0);
@@ -114,8 +114,8 @@ fn an_old_binary_rejects_the_data_and_leaves_it_to_a_new_one() {
 
 #[test]
 fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
-    for (muted, keep_entries) in [(Channel::Log, 10_000), (Channel::Service, 10_000), (Channel::Service, 1)] {
-        let mut c = new_cluster("raft", keep_entries, OLD);
+    for (muted, keep_bytes) in [(Channel::Log, LONG_LOG), (Channel::Service, LONG_LOG), (Channel::Service, 0)] {
+        let mut c = new_cluster("raft", keep_bytes, OLD);
         (0..3).for_each(|n| restart(&mut c, n, NEW));
         let (leader, name, peer_addr) = (c.leader().unwrap(), "m4".to_owned(), "m4:2380".to_owned());
         c.call(leader, Call::MemberAdd { peer_addr: peer_addr.clone(), name: name.clone(), learner: false }).unwrap();
@@ -127,7 +127,7 @@ fn an_old_binary_that_joins_stops_at_a_peer_an_entry_or_a_snapshot() {
         let late = c.add_blank("m4", 40);
         c.run_until(|c| c.nodes[late].fatal.is_some());
         assert_eq!(c.nodes[late].fatal, Some(TOO_OLD));
-        assert_eq!(c.nodes[late].installs > 0, keep_entries == 1);
+        assert_eq!(c.nodes[late].installs > 0, keep_bytes == 0);
     }
 }
 
@@ -162,8 +162,8 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 16, "members of two releases could not connect");
-    assert_eq!(triune_cache::internal::Batch::REVISION, 9, "log a new revision only from a new cluster version on");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 17, "members of two releases could not connect");
+    assert_eq!(triune_cache::internal::Batch::REVISION, 10, "log a new revision only from a new cluster version on");
 }
 
 /// The numbers that a store knows, each with its version if an operation without fields is valid.
@@ -175,8 +175,8 @@ fn operations<E: Engine>() -> Vec<(u32, Option<ClusterVersion>)> {
     E::Op::NUMBERS.filter_map(decode).collect()
 }
 
-fn new_cluster(protocol: &str, keep_entries: u64, version_max: ClusterVersion) -> Cluster {
-    let mut c = Cluster::with_protocols(3, MemberLimits::default(), keep_entries, protocol.parse().unwrap());
+fn new_cluster(protocol: &str, keep_bytes: u64, version_max: ClusterVersion) -> Cluster {
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), keep_bytes, protocol.parse().unwrap());
     c.version_max = version_max;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));

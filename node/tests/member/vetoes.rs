@@ -77,7 +77,7 @@ impl PlainStore for NewStock {
 
 /// Its log is short, so that a lagging member can need a snapshot.
 fn cluster(data_groups: u32) -> Cluster {
-    let mut c = Cluster::with(3, MemberLimits::default(), 4);
+    let mut c = Cluster::with(3, MemberLimits::default(), 800);
     c.settle();
     c.with_data_groups(data_groups)
 }

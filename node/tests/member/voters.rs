@@ -9,14 +9,14 @@ use triune_member::system::is_spare;
 use triune_member::testing::MemberLimits;
 use triune_transport::{Nanos, NodeId};
 
-use super::kit::{Cluster, put};
+use super::kit::{Cluster, LONG_LOG, put};
 use super::placement::{Shape, balance, end_offset, group_of, holders, join, placed, produce};
 use super::serving::secs;
 
 /// A cluster without data groups. Member n is in the zone n % `zones`.
 fn cluster(protocol: ProtocolKind, members: usize, zones: usize, limits: MemberLimits) -> Cluster {
     let initial_members = members.min(5);
-    let mut c = Cluster::with_protocols(initial_members as u64, limits, 10_000, protocol.into());
+    let mut c = Cluster::with_protocols(initial_members as u64, limits, LONG_LOG, protocol.into());
     c.zones = zones;
     (0..initial_members).for_each(|n| c.stop(n));
     (0..initial_members).for_each(|n| c.start(n));

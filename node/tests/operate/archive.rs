@@ -243,7 +243,7 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
 
 #[test]
 fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and_its_leader() {
-    let mut site = Site::start(3, &["--archive=", "--consensus-snapshot-entries=5"]);
+    let mut site = Site::start(3, &["--archive=", "--consensus-log-retention-size=1KiB"]);
     for n in 0..20 {
         site.put(&format!("before {n}"), "old").unwrap();
     }
@@ -253,6 +253,7 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
     });
     site.cluster.kill_all();
     site.cluster.flag(format!("--archive={}", site.archive.display()).leak());
+    site.cluster.flag("--consensus-log-retention-size=8MiB");
     site.cluster.bootstrap();
     site.await_cut();
 

@@ -208,7 +208,7 @@ fn a_corrupt_log_that_cannot_be_repaired_is_left_in_place() {
 fn a_follower_far_behind_catches_up_while_writes_continue() {
     runtime().block_on(async {
         // 8 MiB of state at 2 MiB/s: the snapshot takes several seconds on any machine.
-        let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-rate", "2MiB"];
+        let flags = ["--consensus-log-retention-size", "1MiB", "--consensus-snapshot-rate", "2MiB"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         let endpoints = cluster.endpoints();
         cluster.kill(2);

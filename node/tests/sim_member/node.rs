@@ -208,8 +208,7 @@ impl Node {
             ..Recovered::from_log(&stream)
         };
         let mut replica = Config::new(GROUP, self.id, boot);
-        replica.keep_entries = 40;
-        replica.keep_bytes = 32 << 10;
+        replica.keep_bytes = 8 << 10;
         replica.snapshot_bytes_per_s = 128 << 10;
         replica.chunk_bytes_max = 4 << 10;
         // The clients are far slower than real ones, so a leader batches sooner and for longer.

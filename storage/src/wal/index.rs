@@ -101,6 +101,11 @@ impl StreamLog {
         self.slots.len()
     }
 
+    /// The payload of the intact entries. O(n).
+    pub(super) fn payload_bytes(&self) -> u64 {
+        self.slots.iter().map(|slot| u64::from(slot.len)).sum()
+    }
+
     /// Adds an intact entry at the next index.
     pub(super) fn push(&mut self, epoch: Epoch, slot: Slot) {
         let index = self.last_index().next();
@@ -158,6 +163,10 @@ impl StreamLog {
             return;
         }
         self.slots.drain(..self.slots_upto(base.index));
+        // A burst of small entries can leave room for millions of slots.
+        if self.slots.len() < self.slots.capacity() / 4 {
+            self.slots.shrink_to(SLOTS_KEPT_MIN.max(2 * self.slots.len()));
+        }
         self.hole_count -= self.lost_upto(base.index);
         self.holes.retain(|hole| hole.last > base.index);
         if let Some(hole) = self.holes.first_mut() {
@@ -203,6 +212,9 @@ pub(super) struct LogIndex {
     pub(super) segments: BTreeMap<u64, Arc<Segment>>,
 }
 
+/// The capacity below which a stream's slots do not shrink, so that a short log never reallocates.
+const SLOTS_KEPT_MIN: usize = 4_096;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -232,6 +244,15 @@ mod tests {
         assert_eq!(log.last(), Position::new(5, 8));
         log.truncate_from(Index(1));
         assert_eq!((log.last(), log.runs().count()), (Position::new(1, 2), 0));
+    }
+
+    #[test]
+    fn released_slots_return_their_memory() {
+        let mut log = StreamLog::default();
+        (0..100_000).for_each(|_| log.push(Epoch(1), slot(1)));
+        log.release(Position::new(1, 99_990));
+        assert!(log.slots.capacity() <= 2 * SLOTS_KEPT_MIN);
+        assert_eq!(log.payload_bytes(), 10 * 3);
     }
 
     #[test]

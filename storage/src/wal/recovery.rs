@@ -574,6 +574,7 @@ impl StreamReplay {
             last: self.log.last(),
             runs: self.log.runs().collect(),
             holes: self.log.holes(),
+            payload_bytes: self.log.payload_bytes(),
             doubt: self.in_doubt(),
             last_seq: self.seq,
             epoch: self.epoch,

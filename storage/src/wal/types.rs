@@ -72,6 +72,8 @@ pub struct RecoveredStream {
     pub runs: Vec<EpochRange>,
     /// Entries that existed and are lost, ascending. Never treat them as missing.
     pub holes: Vec<Hole>,
+    /// The payload of the intact entries, in bytes.
+    pub payload_bytes: u64,
     /// A corrupt batch may have contained an entire write of this stream.
     pub doubt: bool,
     /// The [`seq`](crate::StreamBatch::seq) of the stream's newest recovered write.

@@ -4,7 +4,7 @@
 //!
 //! | command | does |
 //! |--|--|
-//! | `tune keep-entries 0`, `tune read lease` | how the replicas added later behave |
+//! | `tune keep-bytes 0`, `tune read lease` | how the replicas added later behave |
 //! | `add-nodes 3`, `add-blank 4` | replicas 1..=3 formed together; one that knows no configuration |
 //! | `campaign 1` | the longest election timeout passes, and 1 notices |
 //! | `timeout 1` | 1's next deadline comes |
@@ -147,7 +147,7 @@ struct World<S: ScriptFormat> {
     net: Flight<S::Msg>,
     cut: BTreeSet<(u64, u64)>,
     slow: BTreeSet<u64>,
-    keep_entries: Option<u64>,
+    keep_bytes: Option<u64>,
     lease: bool,
     boots: u64,
     next_id: u64,
@@ -164,7 +164,7 @@ impl<S: ScriptFormat> World<S> {
             net: VecDeque::new(),
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
-            keep_entries: None,
+            keep_bytes: None,
             lease: false,
             boots: 0,
             next_id: 0,
@@ -189,7 +189,7 @@ impl<S: ScriptFormat> World<S> {
                 let beat = |line: &str| S::BEATS.iter().any(|beat| line.contains(&format!(" {beat}")));
                 shown.lines().filter(|line| !beat(line)).for_each(|line| self.say(line));
             }
-            ["tune", "keep-entries", n] => self.keep_entries = Some(number(n)),
+            ["tune", "keep-bytes", n] => self.keep_bytes = Some(number(n)),
             ["tune", "read", "lease"] => self.lease = true,
             ["add-nodes", n] => {
                 let n = number(n);
@@ -307,7 +307,7 @@ impl<S: ScriptFormat> World<S> {
 
     fn add(&mut self, id: u64, formed: Option<Configuration>) {
         let mut cfg = Config::new(GroupId(0), NodeId(id), 100 + id);
-        cfg.keep_entries = self.keep_entries.unwrap_or(cfg.keep_entries);
+        cfg.keep_bytes = self.keep_bytes.unwrap_or(cfg.keep_bytes);
         if self.lease {
             cfg.read = ReadMode::Lease;
         }

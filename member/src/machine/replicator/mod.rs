@@ -421,7 +421,7 @@ impl Replicator {
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
             ToReplica::Compact { upto, keep: KeepLog::ForFollowers } => {
                 self.retention.on_durable(group, upto);
-                self.input(turn, group, Input::Compact { upto: self.retention.archived_of(group, upto) });
+                self.input(turn, group, Input::Compact { upto });
             }
             // Unlike `Compact`, `ForceCompact` also drops the entries that are kept for lagging followers.
             ToReplica::Compact { upto, keep: KeepLog::Nothing } | ToReplica::Expire { upto } => {
@@ -592,8 +592,8 @@ impl Replicator {
                             timeline.sync = slot.sync_times.commit(turn.now, last.position.index);
                         }
                     }
-                    // A replica bounds its own log, unless other groups share the segments or an archive holds it back.
-                    if self.slots.len() > 1 || self.retention.has_archive() {
+                    // A replica bounds its own log, unless other groups share the segments.
+                    if self.slots.len() > 1 {
                         self.retention
                             .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
                     }

@@ -9,14 +9,14 @@
 //! A quiet log takes no steps, and would keep deleted data forever. So time is divided into periods, and an entry is
 //! also dropped once it has been flushed for a whole period, unless a follower has needed it in that period.
 //!
-//! With an archive, an entry also stays until it is archived. Only its age in steps, or a full disk, overrides that.
+//! With an archive, time alone drops no entry before it is archived. The limit on bytes and a full disk still do.
 //!
 //! The replicator reports here what each group applies and flushes. At each step and period it gets the entries to
 //! drop. A follower that still needs them gets a snapshot instead.
 
 use std::collections::BTreeMap;
 
-use triune_consensus::{Entry, Index};
+use triune_consensus::{ENTRY_OVERHEAD_BYTES, Entry, Index};
 use triune_transport::{GroupId, Nanos};
 
 use crate::format::cut::ArchiveMode;
@@ -48,9 +48,8 @@ struct History {
 }
 
 impl Retention {
-    /// `keep_bytes` is the log's size limit, or 0 if only the number of entries is bounded.
+    /// `keep_bytes` is the log's size limit.
     pub(super) const fn new(keep_bytes: u64, period: Nanos) -> Self {
-        let keep_bytes = if keep_bytes == 0 { KEEP_BYTES_DEFAULT } else { keep_bytes };
         Self {
             step_bytes: keep_bytes / STEPS as u64,
             applied_bytes: 0,
@@ -65,10 +64,6 @@ impl Retention {
         Self { archived: (mode != ArchiveMode::Off).then(BTreeMap::new), ..self }
     }
 
-    pub(super) const fn has_archive(&self) -> bool {
-        self.archived.is_some()
-    }
-
     pub(super) fn on_archived(&mut self, indexes: BTreeMap<GroupId, u64>) {
         if let Some(archived) = &mut self.archived {
             *archived = indexes;
@@ -76,7 +71,7 @@ impl Retention {
     }
 
     /// Returns the last entry up to `upto` that the archive does not need.
-    pub(super) fn archived_of(&self, group: GroupId, upto: Index) -> Index {
+    fn archived_of(&self, group: GroupId, upto: Index) -> Index {
         let Some(archived) = &self.archived else { return upto };
         upto.min(Index(archived.get(&group).copied().unwrap_or(0)))
     }
@@ -131,7 +126,7 @@ impl Retention {
 
     /// Counts applied entries. At each step, calls `release` with the index up to which each group's entries are too old.
     pub(super) fn on_applied(&mut self, entries: &[Entry], mut release: impl FnMut(GroupId, Index)) {
-        self.applied_bytes += entries.iter().map(|entry| entry.payload_bytes() as u64).sum::<u64>();
+        self.applied_bytes += entries.iter().map(|entry| (entry.payload_bytes() + ENTRY_OVERHEAD_BYTES) as u64).sum::<u64>();
         if self.applied_bytes < self.step_bytes {
             return;
         }
@@ -152,8 +147,6 @@ impl Retention {
 const STEPS: usize = 8;
 /// The age at which entries are compacted although a follower is catching up on them.
 const CATCH_UP_STEPS: usize = 4 * STEPS;
-/// The log's size limit if the replicas bound only the number of their entries.
-const KEEP_BYTES_DEFAULT: u64 = 512 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -161,7 +154,7 @@ mod tests {
 
     #[test]
     fn entries_expire_after_a_whole_period_in_which_no_follower_has_needed_them() {
-        let mut retention = Retention::new(0, Nanos(10));
+        let mut retention = Retention::new(u64::MAX, Nanos(10));
         let expired = |upto| Some(vec![(GroupId(1), Index(upto))]);
         assert_eq!(retention.end_period(Nanos(0)), None);
         retention.on_durable(GroupId(1), Index(5));

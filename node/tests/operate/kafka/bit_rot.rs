@@ -87,7 +87,7 @@ fn the_console_consumer_continues_at_another_member() {
 
 #[test]
 fn consumers_backups_and_snapshots_get_past_corruption_that_they_find() {
-    let (mut cluster, values) = start(0, &["--storage-scrub-interval=0", "--consensus-snapshot-entries=1"]);
+    let (mut cluster, values) = start(0, &["--storage-scrub-interval=0", "--consensus-log-retention-size=0"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     restart_and_read(&mut cluster, 2, &values);

@@ -36,7 +36,7 @@ fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], r
 }
 
 fn only_missing_records_are_sent(protocol: &'static str) {
-    let flags = ["--consensus-snapshot-entries=1", protocol];
+    let flags = ["--consensus-log-retention-size=0", protocol];
     let (mut cluster, mut written) =
         (Cluster::start_with_data_groups(Server::Triune { disk: "lossy" }, 1, &flags), Default::default());
     for (topic, group) in TOPICS {
@@ -87,7 +87,7 @@ fn a_member_that_was_down_receives_only_the_records_that_it_lacks() {
 
 #[test]
 fn a_member_is_not_ready_until_every_group_has_caught_up() {
-    let flags = ["--consensus-snapshot-entries=1"];
+    let flags = ["--consensus-log-retention-size=0"];
     let (mut cluster, mut written) =
         (Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags), Default::default());
     for (topic, group) in TOPICS {

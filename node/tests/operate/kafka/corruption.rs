@@ -57,7 +57,7 @@ struct Scenario {
 
 impl Scenario {
     fn new(groups: Groups) -> Self {
-        let flags = ["--storage-segment-size=1MiB", "--consensus-snapshot-entries=30"];
+        let flags = ["--storage-segment-size=1MiB", "--consensus-log-retention-size=8KiB"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         if groups == Groups::WithData {
             cluster.add_data_groups(1);
@@ -72,6 +72,14 @@ impl Scenario {
             if n == FIRST_MISSED {
                 cluster.terminate(LAGGING);
                 until("it has stopped", || cluster.exited(LAGGING));
+            }
+            // The filler must not push the missed writes out of the logs.
+            if n == FIRST_MISSED && groups == Groups::WithData {
+                cluster.kill_all();
+                cluster.flag("--consensus-log-retention-size=8MiB");
+                cluster.launch(INTACT);
+                cluster.launch(FAULTY);
+                cluster.await_ready(INTACT);
             }
             if n == WRITES - 3 && groups == Groups::WithData {
                 write(&cluster, INTACT, "filler", &"x".repeat(1_000_000));
@@ -301,7 +309,7 @@ fn no_file_fault_loses_a_write_with_data_groups() {
 
 /// Starts a cluster with a cache value that only a snapshot or the scrub reads from the state files.
 fn start_with_cold_value(scrub: &'static str) -> Cluster {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[scrub, "--consensus-snapshot-entries=1"]);
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[scrub, "--consensus-log-retention-size=0"]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[0]);
     // Together they are larger than the state file's page cache.
     for key in 0..100 {
@@ -391,7 +399,7 @@ fn a_diverged_member_is_repaired_until_it_has_kept_too_many_old_states() {
 /// Starts a cluster of one member, with records in segment files that its log no longer has.
 fn start_alone() -> Cluster {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    cluster.flag("--consensus-snapshot-entries=1");
+    cluster.flag("--consensus-log-retention-size=0");
     cluster.launch(0);
     cluster.await_ready(0);
     command(&cluster, "topic create t", "").unwrap();

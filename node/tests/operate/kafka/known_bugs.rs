@@ -21,7 +21,7 @@ const LOSSY: Server = Server::Triune { disk: "lossy" };
 #[test]
 #[ignore = "waits for elections; the gate runs it"]
 fn a_crash_during_a_snapshot_loses_no_topic_and_revives_none() {
-    let (mut cluster, _) = start_with(LOSSY, &["--consensus-snapshot-entries", "1"]);
+    let (mut cluster, _) = start_with(LOSSY, &["--consensus-log-retention-size", "0"]);
     let (value, mut topics) = (Bytes::from(vec![7; 500_000]), vec!["t".to_owned()]);
     for round in 0..2 {
         cluster.kill(2);

@@ -10,7 +10,7 @@ use crate::harness::{Cluster, Group, Server, triune, until};
 
 #[test]
 fn the_queue_works_over_two_data_groups() {
-    let flags = ["--mq-cleanup-interval=50ms", "--mq-quota=1MiB", "--consensus-snapshot-entries=100"];
+    let flags = ["--mq-cleanup-interval=50ms", "--mq-quota=1MiB", "--consensus-log-retention-size=64KiB"];
     let cluster = &mut Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &flags);
     connect(cluster, 0).create("wide");
     command(cluster, "topic alter wide --partitions 4", "").unwrap();

@@ -41,7 +41,7 @@ pub(super) fn delete(client: &mut Client, topic: &str) {
 
 #[test]
 fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "lossy" }, &["--consensus-snapshot-entries", "1"]);
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "lossy" }, &["--consensus-log-retention-size", "0"]);
     let mut client = connect(&cluster, 0);
     let mut written: Vec<Bytes> = Vec::new();
     // Appends ten records and waits until these members have them in their segment files.

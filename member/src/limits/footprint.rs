@@ -25,6 +25,7 @@ use triune_transport::{GroupId, NodeId};
 
 use crate::ids::{FIRST_GROUP, is_data_group};
 use crate::placement::Placement;
+use crate::placement::planner::Capacity;
 
 /// The memory of one group's data, as the store at its leader reports it.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -60,19 +61,6 @@ pub struct Allowance {
     pub bytes_max: Option<u64>,
     /// The footprint to which the group must shrink by evicting, if it is its turn.
     pub evict_to_bytes: Option<u64>,
-}
-
-/// What the footprints of all data groups on a member may take together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Capacity {
-    /// Above this, the member evicts.
-    pub(crate) bytes: u64,
-    /// With more pinned bytes than this, it rejects writes.
-    pub(crate) pinned_bytes: u64,
-}
-
-impl Capacity {
-    pub(crate) const UNLIMITED: Self = Self { bytes: u64::MAX, pinned_bytes: u64::MAX };
 }
 
 /// The last known footprints and limits of the cluster.

@@ -26,7 +26,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use triune_transport::{GroupId, NodeId};
 
-use crate::limits::footprint::Capacity;
+/// What the footprints of all data groups on a member may take together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Capacity {
+    /// Above this, the member evicts.
+    pub(crate) bytes: u64,
+    /// With more pinned bytes than this, it rejects writes.
+    pub(crate) pinned_bytes: u64,
+}
+
+impl Capacity {
+    pub(crate) const UNLIMITED: Self = Self { bytes: u64::MAX, pinned_bytes: u64::MAX };
+}
 
 /// A member, as the planner sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use super::planner::{Group, Host, HostState, Plan, count_zones};
 use super::*;
-use crate::limits::footprint::Capacity;
+use crate::placement::planner::Capacity;
 
 fn hosts(count: u64, zones: u64) -> Vec<Host> {
     let zone = |n: u64| n.checked_rem(zones).map(|zone| format!("z{zone}"));

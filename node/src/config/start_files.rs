@@ -20,7 +20,7 @@ use super::resolve::Setting;
 #[derive(Debug)]
 pub(super) struct Files {
     /// The files with a password or a key, each with its flag.
-    secrets: Vec<(&'static str, PathBuf)>,
+    credentials: Vec<(&'static str, PathBuf)>,
     #[cfg(feature = "cli")]
     config: Option<ConfigFile>,
 }
@@ -38,7 +38,7 @@ impl Files {
     pub(super) fn of(config: &Resolved) -> Self {
         Self {
             // Whatever starts the member provides a pipe again, and opening it now could block.
-            secrets: secrets(config).filter(|(_, path)| path.is_file()).collect(),
+            credentials: secrets(config).filter(|(_, path)| path.is_file()).collect(),
             #[cfg(feature = "cli")]
             config: ConfigFile::of(config),
         }
@@ -47,7 +47,7 @@ impl Files {
 
 impl StartFiles for Files {
     fn unusable(&self) -> Vec<UnusableFile> {
-        let results = self.secrets.iter().map(|(flag, path)| (*flag, check_secret(path)));
+        let results = self.credentials.iter().map(|(flag, path)| (*flag, check_secret(path)));
         #[cfg(feature = "cli")]
         let results = results.chain(self.config.iter().map(|file| ("--config", file.check())));
         results.filter_map(|(flag, result)| Some(UnusableFile { flag, reason: result.err()? })).collect()

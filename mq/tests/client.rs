@@ -715,7 +715,7 @@ async fn the_first_rejection_waits_until_its_data_group_knows_the_dead_letter_to
             jobs.push(next_job(&mut worker).await);
             workers.push(worker);
         }
-        futures_util::future::try_join_all(jobs.into_iter().map(|job| job.reject())).await.unwrap();
+        try_join_all(jobs.into_iter().map(|job| job.reject())).await.unwrap();
     }
     cluster.stop().await;
 }

@@ -3,7 +3,9 @@
     row        load                                                    peer
     set        redis-benchmark -r 200000 -d 64 at the leader: 1        Redis with appendfsync always, and two replicas
                client, and 50 with pipelines of 1 and 16               that it does not wait for
-    get        the same with 50, also with --consensus-read=lease      the same
+    get        the same with 50, also with --consensus-read=read-index the same
+    distant    1 client's GET at the leader and at a follower, with a  only TRIUNE_OLD, which it needs
+               round trip of 1 ms between members
     large      50 clients GET 50 values of 1 MiB                       the same
     keys       1 client's KEYS matches none of 50,000 values of 2 kB   the same
     follower   50 clients SET and GET at a follower                    the leader of the same cluster
@@ -55,10 +57,11 @@ from bench.etcd_load import etcd_load
 from support import HOST, install
 from support.binary import triune_binary
 from support.brokers import LARGE, Brokers, Topic, install_load, kafka_broker, warm_up
+from support.cloud import DistantCluster
 from support.cluster import MEMBERS, Cluster
 from support.postgres import Postgres
 from support.processes import in_turn, log, output, proc_field, stored_bytes, until, usage
-from support.servers import etcd_leader, pids_of, redis_benchmark, redis_cli, settle, start_etcd, start_redis
+from support.servers import etcd_leader, fill_cache, pids_of, redis_benchmark, settle, start_etcd, start_redis
 
 ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), int(os.getenv("SECONDS_EACH", 5))
 STEADY_SECONDS, KEYS = int(os.getenv("STEADY_SECONDS", 60)), int(os.getenv("KEYS", 1_000_000))
@@ -91,8 +94,22 @@ def row_set():
 
 
 def row_get():
-    sides = [*triunes(triune_cache), *triunes(triune_cache, "--consensus-read=lease", variant="lease"), *peer(redis)]
-    return compare(sides, pipelines("GET"))
+    without_lease = triunes(triune_cache, "--consensus-read=read-index", variant="no lease")[0]
+    return compare([*triunes(triune_cache), without_lease, *peer(redis)], pipelines("GET"))
+
+
+def row_distant():
+    if not os.getenv("TRIUNE_OLD"):
+        return []
+    with ExitStack() as stack:
+        starts = triunes(leader_and_follower, round_trip_ms=1)
+        clusters = [stack.enter_context(start) for start in starts]
+        # The first side has the leader's label, and the second that of its binary.
+        leaders = [leader._replace(label=follower.label) for leader, follower in clusters]
+        followers = [follower for _, follower in clusters]
+        work = Commands("GET", 1, 1, 1000)
+        records = take_turns(leaders, {"distant GET at the leader": work})
+        return records + take_turns(followers, {"distant GET at a follower": work})
 
 
 def row_large():
@@ -208,10 +225,10 @@ def device_bytes():
 # Triune. Each function turns a running cluster into a side.
 
 
-def triunes(prepare, *flags, data_groups=0, variant=""):
+def triunes(prepare, *flags, data_groups=0, variant="", round_trip_ms=0):
     @contextmanager
     def start(server, binary):
-        with Cluster(flags, proxied=False) as cluster:
+        with DistantCluster(round_trip_ms, flags) if round_trip_ms else Cluster(flags, proxied=False) as cluster:
             cluster.binary = binary
             cluster.start_all(data_groups)
             yield prepare(cluster, {"server": server, "variant": variant, "sync": "a quorum"})
@@ -263,7 +280,7 @@ def setbit_windows(cluster, label):
     Pauses would hide the flushes and merges that fall into them.
     """
     port, pids = leader_port(cluster), pids_of(cluster)
-    fill(port, *LARGE_VALUES)
+    fill_cache(port, *LARGE_VALUES)
     settle(pids)
     with socket.create_connection((HOST, port)) as connection:
 
@@ -286,7 +303,7 @@ class Footprint:
 
     def __init__(self, cluster, label):
         self.cluster, self.label = cluster, label
-        fill(leader_port(cluster), KEYS, 100)
+        fill_cache(leader_port(cluster), KEYS, 100)
         settle(pids_of(cluster))
         # The last flush follows within a second, and the allocator returns free memory within two more.
         time.sleep(3)
@@ -377,16 +394,8 @@ def etcd(host):
 # The loads.
 
 
-def fill(port, keys, value_bytes):
-    """Sets every key that redis-benchmark uses, so each GET is a hit and no table grows during a run."""
-    command = f"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n${value_bytes}\r\n%s\r\n"
-    commands = "".join(command % (n, random.randbytes(value_bytes // 2).hex()) for n in range(keys))
-    redis_cli(port, "--pipe", input=commands)
-    assert redis_cli(port, "dbsize") == str(keys), "keys are missing after the fill"
-
-
 def cache_side(label, pids, port, values):
-    fill(port(), *values)
+    fill_cache(port(), *values)
     settle(pids)
     return Side(label, pids, cache_load(port, values))
 
@@ -477,11 +486,13 @@ def describe_machine():
 
 
 def main(arguments):
-    rows = dict(set=row_set, get=row_get, large=row_large, keys=row_keys, follower=row_follower)
+    rows = dict(set=row_set, get=row_get, distant=row_distant, large=row_large, keys=row_keys, follower=row_follower)
     rows |= dict(order=row_order, produce=row_produce, put=row_put, archive=row_archive)
     rows |= dict(setbit=row_setbit, footprint=row_footprint)
     if set(arguments) - {*rows, "report"}:
         sys.exit(__doc__)
+    if "distant" in arguments and not os.getenv("TRIUNE_OLD"):
+        sys.exit("the row `distant` has nothing to compare with; set TRIUNE_OLD to a second binary")
     if os.getenv("PEERS") == "0" and not os.getenv("TRIUNE_OLD"):
         sys.exit("PEERS=0 leaves nothing to compare with; set TRIUNE_OLD to a second binary")
     out = Path(os.getenv("OUT") or tempfile.mkdtemp(prefix="triune-bench."))

@@ -4,6 +4,7 @@
     etcd      three etcd members                  a put, through the JSON gateway
     put       Triune with its default settings    the same
     set       the same                            SET
+    read      the same                            SET, while another client repeats a read at the leader
     script    the same                            EVAL of a script that calls SET
     publish   the same                            PUBLISH
 
@@ -135,6 +136,18 @@ def write_gap(write, servers):
     return Kill(leader, True, {"": 1e3 * longest_pause(replies[before - 1 :])})
 
 
+def write_gap_under_reads(servers):
+    """The reads make the leader hold its lease, which the election must wait for."""
+    ports = servers.host.ports[servers.leader()]
+
+    def read():
+        while redis(b"EXISTS k", ports):
+            time.sleep(0.002)
+
+    threading.Thread(target=read, daemon=True).start()
+    return write_gap(partial(redis, b"SET k v"), servers)
+
+
 def longest_pause(times):
     return max(later - earlier for earlier, later in pairwise(times))
 
@@ -210,6 +223,7 @@ ROWS = {
     "etcd": (Etcd, partial(write_gap, put)),
     "put": (Triune, partial(write_gap, put)),
     "set": (Triune, partial(write_gap, partial(redis, b"SET k v"))),
+    "read": (Triune, write_gap_under_reads),
     "script": (Triune, partial(write_gap, partial(redis, b"EVAL \"return redis.call('SET', KEYS[1], 'v')\" 1 k"))),
     "publish": (Triune, partial(write_gap, partial(redis, b"PUBLISH channel message"))),
     "kafka": (Kafka, queue_gaps),

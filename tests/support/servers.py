@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import random
 import tempfile
 import time
 from contextlib import closing, suppress
@@ -39,6 +40,17 @@ def redis_cli(port, *arguments, **options):
 def redis_benchmark(port, command, keys, value_bytes, clients=50, pipeline=1):
     flags = ["-p", port, "-t", command, "-P", pipeline, "-r", keys, "-d", value_bytes, "-c", clients, "--csv"]
     return [install.redis() / "redis-benchmark", *map(str, flags)]
+
+
+def fill_cache(port, keys, value_bytes):
+    """Sets every key that redis-benchmark uses, so each GET is a hit and no table grows during a run."""
+    command = f"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n${value_bytes}\r\n%s\r\n"
+    for first in range(0, keys, 500_000):
+        numbers = range(first, min(first + 500_000, keys))
+        redis_cli(
+            port, "--pipe", input="".join(command % (n, random.randbytes(value_bytes // 2).hex()) for n in numbers)
+        )
+    assert redis_cli(port, "dbsize") == str(keys), "keys are missing after the fill"
 
 
 def start_standalone_redis(host, server):

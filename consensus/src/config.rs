@@ -75,10 +75,13 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// How a leader confirms a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ReadMode {
-    /// One round of heartbeats, shared by all reads that wait.
+    /// One round of heartbeats, shared by all reads that wait. No read depends on a clock.
     #[default]
     ReadIndex,
-    /// The leader's lease, under the stated drift bound; falls back to the round without one.
+    /// Like `ReadIndex`, except for an [`Input::LeaseRead`](crate::Input::LeaseRead). The leader holds a brief lease
+    /// only while it has those.
+    LeaseOnRequest,
+    /// The leader's lease for all reads, under the stated drift bound; falls back to the round without one.
     Lease,
 }
 

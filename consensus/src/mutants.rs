@@ -120,6 +120,14 @@ known_bugs! {
         protocol: "raft", source: "LeaseGuard, 2025", seeds: 100,
         description: "A crash hint also ends a follower's promise, so a false one elects a leader while the old one still reads under its lease."
     }
+    LeaseOutlastsPromise {
+        protocol: "raft", source: "thesis 6.4.1", seeds: 100,
+        description: "A leader counts its lease from the election timeout, although its followers have promised less."
+    }
+    ReadIgnoresEpoch {
+        protocol: "raft", source: "raft-rs#427", seeds: 3_000,
+        description: "A follower asks every voter for a read index, and a deposed leader counts the request as support without comparing terms."
+    }
     ZabAckBeforeHistory {
         protocol: "zab", source: "ZOOKEEPER-4646, 4785", seeds: 300,
         description: "ACK-LD is sent before the history is durable, so a crash loses a history that a quorum acknowledged."

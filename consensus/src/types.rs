@@ -181,6 +181,12 @@ pub enum Input<M> {
     Waiting { peer: NodeId },
     /// Linearizable reads to confirm. Any replica accepts them.
     Read(Vec<ReadId>),
+    /// A read that a leader confirms without a message while it has a lease, which it requests as for [`Self::Lease`].
+    /// It is linearizable as long as the clocks keep within [`Config::drift_ppm`](crate::Config::drift_ppm).
+    ///
+    /// Without a lease, at any other replica, or with [`ReadMode::ReadIndex`](crate::ReadMode::ReadIndex), it is an
+    /// ordinary [`Self::Read`].
+    LeaseRead(ReadId),
     /// An administrative request.
     Admin {
         /// Returned with the outcome.

@@ -276,6 +276,18 @@ fn a_seed_fails_if_a_crash_hint_ends_a_lease() {
         protocols if protocols == ProtocolKind::Zab.into() => Mutant::ZabHintEndsLease,
         _ => Mutant::HintEndsLease,
     };
+    expect_overlapping_lease(mutant);
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_a_lease_outlasts_its_promise() {
+    expect_overlapping_lease(triune_consensus::Mutant::LeaseOutlastsPromise);
+}
+
+#[cfg(feature = "mutants")]
+fn expect_overlapping_lease(mutant: triune_consensus::Mutant) {
     let run = |seed| world::run(seed, 6_000, Workload::Normal);
     node::MUTANT.set(Some(mutant));
     let (seed, failure) = (1..=40).find_map(|seed| Some((seed, run(seed).err()?))).expect("a failure");

@@ -118,7 +118,10 @@ impl DurableCall {
             // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-                Call::read::<CacheStore>(Query::Batch { batch, now_ms })
+                // A script that writes nothing may be the check of a lock, and locks never depend on a clock.
+                let consistency =
+                    if batch.read_set.is_some() { Consistency::Linearizable } else { Consistency::Leased };
+                Call::read_with::<CacheStore>(Query::Batch { batch, now_ms }, consistency)
             }
             DurableRequest::AcquireLoan(failures) => {
                 Call::read_local::<CacheStore>(Query::Loan(LoanControl::Acquire { failures }))

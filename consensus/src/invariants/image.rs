@@ -143,6 +143,15 @@ impl Image {
             }
         }
         let payload_bytes = self.entries.iter().map(|entry| entry.payload_bytes() as u64).sum();
-        Recovered { state: self.state.clone(), base: self.base, runs, holes, payload_bytes, applied, last_seq: self.seq, formed }
+        Recovered {
+            state: self.state.clone(),
+            base: self.base,
+            runs,
+            holes,
+            payload_bytes,
+            applied,
+            last_seq: self.seq,
+            formed,
+        }
     }
 }

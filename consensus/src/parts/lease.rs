@@ -7,8 +7,8 @@
 //! | the lease is needed | renewed every | length, by default |
 //! |--|--|--|
 //! | not at all | | 0 |
-//! | for lease reads | heartbeat interval | 250 ms and a round trip |
-//! | briefly, after an [`Input::Lease`](crate::Input::Lease) | third of that interval | 83 ms and a round trip |
+//! | for all reads, with [`ReadMode::Lease`] | heartbeat interval | 250 ms and a round trip |
+//! | briefly, after an [`Input::Lease`](crate::Input::Lease) or a `LeaseRead` | third of that interval | 83 ms and a round trip |
 //!
 //! Safety does not depend on this file. A lease is computed from what the followers have granted (see `reads`).
 

@@ -6,7 +6,8 @@
 //! - All reads that arrive during a round share the next one. That starts when the round ends, or after 2 ms. So rounds
 //!   overlap between distant members, where a read would otherwise wait for two, and a busy member sends few.
 //! - A busy leader sends its rounds only to a quorum: see `thrift`.
-//! - A follower asks its leader for the read index on the same schedule, and serves the read itself.
+//! - A follower asks its leader for the read index on the same schedule, and serves the read itself. Its request counts
+//!   as its response to a round (see below).
 //! - The response to a round or a request also confirms the reads of all earlier ones.
 //! - Lease reads (6.4.1) need no round. A follower's reply carries its vote delay: the time that the heartbeat has
 //!   requested (see `lease`), up to its minimum election timeout. If the round was sent at t, the follower votes for no
@@ -16,17 +17,35 @@
 //! 1. A round's id (boot, count) is never reused for other reads.
 //! 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
+//!
+//! # A follower's read takes one round trip
+//!
+//! ```text
+//!              read   request: "my epoch is e"                  served once the index is applied
+//! follower ────●──────●─────────────────────────────────────●───●─────▶
+//!                      ╲                                   ╱
+//! leader of e ──────────────────────▶●─── commit index ───●───────────▶
+//! ```
+//! A round only has to show that each member of a quorum had promised no later epoch at some moment after the read
+//! arrived. Every election needs one of them, so no later leader existed when the read arrived. All writes that had been
+//! acknowledged by then are therefore within this leader's commit index.
+//!
+//! A request carries the highest epoch that the follower has promised. If that is the leader's, it shows just this for
+//! the follower, because it was sent after its reads arrived. The leader knows the same of itself. If the two are a
+//! quorum, as among three voters, the leader responds immediately. Otherwise the request waits for a round, and needs one
+//! response less. No clock is involved, and a delayed or duplicated request is harmless: it vouches only for its own
+//! reads. The argument is that of raft-rs' issue 427.
 
 use std::collections::VecDeque;
 
-use triune_storage::{Index, IoSeq};
+use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
 use super::StateHash;
 use super::thrift::Thrift;
 use super::{Audience, Replicates, RoundId, SendContext, has_bug};
-use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId, Role};
+use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId, ReadMode, Role};
 
 /// The limit on reads that wait in one replica.
 const READS_MAX: usize = 65_536;
@@ -36,11 +55,13 @@ const ROUNDS_MAX: usize = 64;
 const IN_FLIGHT_MAX: usize = 16;
 /// The time after which a round that is still in flight no longer delays the next one.
 const OVERLAP_AFTER: Nanos = Nanos::from_millis(2);
+/// A round that no peer has responded to.
+const UNSENT_ROUND: u64 = u64::MAX;
 
 /// Builds a protocol's read messages.
 pub(crate) trait ReadMsg: Sized {
-    /// A follower's request for a read index.
-    fn request(ctx: RoundId) -> Self;
+    /// The request for a read index of a follower that has promised no epoch after `epoch`.
+    fn request(epoch: Epoch, ctx: RoundId) -> Self;
 
     /// The response to a read-index request: reads are linearizable from `index` on.
     fn response(ctx: RoundId, index: Index) -> Self;
@@ -52,7 +73,7 @@ pub(crate) enum ReadRole {
     /// The replica leads and knows what is committed. `is_immediate` is set if no round is needed, because it is the
     /// only voter or has a lease.
     Leader { commit: Index, is_immediate: bool },
-    /// The replica follows this leader.
+    /// The replica follows this leader, and its disk has kept all its promises.
     Follower(NodeId),
     /// No leader is known, or it does not know the commit index yet.
     NoLeader,
@@ -69,8 +90,30 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     /// Sends this round of heartbeats.
     fn send_round(&mut self, round: u64, audience: Audience, out: &mut Effects<Self::Msg>);
 
-    /// Whether this replica leads, and a quorum has responded to this round or a later one.
-    fn quorum_responded(&self, round: u64) -> bool;
+    /// Whether this replica leads, and is a quorum together with `requester` and the peers that have responded to this
+    /// round or a later one.
+    fn quorum_responded(&self, round: u64, requester: Option<NodeId>) -> bool;
+
+    /// Handles [`Input::Read`](crate::Input::Read).
+    fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<Self::Msg>);
+
+    /// Handles [`Input::Lease`](crate::Input::Lease).
+    fn on_lease_request(&mut self, out: &mut Effects<Self::Msg>);
+
+    /// Handles [`Input::LeaseRead`](crate::Input::LeaseRead).
+    fn on_lease_read(&mut self, id: ReadId, out: &mut Effects<Self::Msg>) {
+        let SendContext { cfg, now, .. } = self.reads_mut().1;
+        if cfg.read == ReadMode::ReadIndex {
+            return self.on_read(vec![id], out);
+        }
+
+        self.on_lease_request(out);
+        let has_lease = self.lease().is_some_and(|until| now < until);
+        match self.read_role() {
+            ReadRole::Leader { commit, .. } if has_lease => out.push(Effect::Read { id, outcome: Ok(commit) }),
+            _ => self.on_read(vec![id], out),
+        }
+    }
 
     /// Confirms local reads immediately if this leader needs no round for them, and queues them otherwise.
     #[cfg(any(feature = "raft", feature = "paxos"))]
@@ -89,13 +132,36 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         let (reads, send_context) = self.reads_mut();
         reads.push_local(ids, send_context.now, out);
         self.drive_reads(out);
+        if has_bug!(self.reads_mut().1.cfg, ReadIgnoresEpoch) {
+            self.ask_every_voter(out);
+        }
     }
 
-    /// Queues a follower's request for a read index. Only a leader calls it.
-    fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<Self::Msg>) {
-        self.on_waiting(from);
+    /// An injected bug: a follower also sends its newest request to replicas that may still lead an earlier epoch.
+    fn ask_every_voter(&mut self, out: &mut Effects<Self::Msg>) {
+        let ReadRole::Follower(leader) = self.read_role() else { return };
+        let voters = self.view().config.voters;
         let (reads, send_context) = self.reads_mut();
-        reads.push_remote(from, ctx, send_context.now);
+        let Some(newest) = reads.in_flight.back() else { return };
+        for voter in voters.into_iter().filter(|voter| ![leader, send_context.cfg.node].contains(voter)) {
+            reads.send_request(voter, newest.round, &send_context, out);
+        }
+    }
+
+    /// Responds to a follower's request for a read index, or queues it for a round. Only a leader calls it.
+    fn on_read_index(&mut self, from: NodeId, epoch: Epoch, ctx: RoundId, out: &mut Effects<Self::Msg>) {
+        self.on_waiting(from);
+        let send_context = self.reads_mut().1;
+        let now = send_context.now;
+        let is_in_epoch = epoch == send_context.epoch || has_bug!(send_context.cfg, ReadIgnoresEpoch);
+        let request = Request { from, ctx, is_in_epoch };
+        if let ReadRole::Leader { commit, .. } = self.read_role()
+            && is_in_epoch
+            && self.quorum_responded(UNSENT_ROUND, Some(from))
+        {
+            return request.confirm(commit, out);
+        }
+        self.reads_mut().0.push_remote(request, now);
         self.drive_reads(out);
     }
 
@@ -123,11 +189,18 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
         let mut has_confirmed = false;
         while let Some(round) = self.reads_mut().0.oldest_round()
-            && self.quorum_responded(round)
+            && self.quorum_responded(round, None)
         {
             let (reads, send_context) = self.reads_mut();
             reads.confirm_oldest(&send_context, out);
             has_confirmed = true;
+        }
+        // A follower's request may need one response less than the rest of its round.
+        for (round, from) in self.reads_mut().0.requests_in_epoch() {
+            if self.quorum_responded(round, Some(from)) {
+                self.reads_mut().0.confirm_request(round, from, out);
+                has_confirmed = true;
+            }
         }
         if has_confirmed {
             self.drive_reads(out);
@@ -136,7 +209,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
 
     /// Handles the response to a follower's request. Only the current leader's counts.
     fn on_read_index_reply(&mut self, from: NodeId, ctx: RoundId, index: Index, out: &mut Effects<Self::Msg>) {
-        if self.read_role() != ReadRole::Follower(from) {
+        let ReadRole::Follower(leader) = self.read_role() else { return };
+        if from != leader && !has_bug!(self.reads_mut().1.cfg, ReadIgnoresEpoch) {
             return;
         }
         let is_confirmed = self.reads_mut().0.on_response(ctx, index, out);
@@ -163,13 +237,29 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     }
 }
 
+/// A follower's request for a read index, at the leader.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    from: NodeId,
+    ctx: RoundId,
+    /// Whether it has named the leader's epoch, and so counts as the follower's response to a round.
+    is_in_epoch: bool,
+}
+
+impl Request {
+    fn confirm<M: ReadMsg>(self, index: Index, out: &mut Effects<M>) {
+        let msg = M::response(self.ctx, index);
+        out.push(Effect::Send { to: self.from, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
+    }
+}
+
 /// Reads that wait together for one read index.
 #[derive(Clone, Debug, Default)]
 struct ReadBatch {
     /// The reads of this replica's application.
     local: Vec<ReadId>,
     /// The read-index requests of followers, at most one from each.
-    remote: Vec<(NodeId, RoundId)>,
+    remote: Vec<Request>,
     /// When the first read arrived.
     since: Nanos,
 }
@@ -184,9 +274,8 @@ impl ReadBatch {
         for id in self.local {
             out.push(Effect::Read { id, outcome: Ok(index) });
         }
-        for (to, ctx) in self.remote {
-            let msg = M::response(ctx, index);
-            out.push(Effect::Send { to, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
+        for request in self.remote {
+            request.confirm(index, out);
         }
     }
 
@@ -201,9 +290,10 @@ impl ReadBatch {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { local, remote, since } = self;
         hash.each(local.iter(), |hash, id| hash.number(id.0));
-        hash.each(remote.iter(), |hash, (node, ctx)| {
-            hash.node(*node);
+        hash.each(remote.iter(), |hash, Request { from, ctx, is_in_epoch }| {
+            hash.node(*from);
             hash.round(*ctx);
+            hash.flag(*is_in_epoch);
         });
         hash.flag(self.is_empty());
         if !self.is_empty() {
@@ -285,10 +375,10 @@ impl Reads {
     }
 
     /// Queues a follower's request, replacing its previous one.
-    fn push_remote(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
+    fn push_remote(&mut self, request: Request, now: Nanos) {
         self.start_timeout(now);
-        self.waiting.remote.retain(|(node, _)| *node != from);
-        self.waiting.remote.push((from, ctx));
+        self.waiting.remote.retain(|older| older.from != request.from);
+        self.waiting.remote.push(request);
     }
 
     /// Starts the timeout of the waiting batch, if it is still empty.
@@ -331,7 +421,7 @@ impl Reads {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader queues followers' requests");
                 // The index is a placeholder. The leader's reply supplies the read index.
                 let round = self.begin_round(Index::ZERO, now, None, cfg);
-                send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
+                self.send_request(leader, round, send_context, out);
                 None
             }
         }
@@ -371,6 +461,26 @@ impl Reads {
             self.thrift.on_confirmed(in_flight.round, send_context.now.since(in_flight.sent_at), send_context.cfg);
             in_flight.batch.confirm(in_flight.index, out);
         }
+    }
+
+    /// The followers whose requests wait in a round and count as their responses to it, each with that round.
+    fn requests_in_epoch(&self) -> Vec<(u64, NodeId)> {
+        let mut found = Vec::new();
+        for PendingRound { batch, round, .. } in &self.in_flight {
+            let requests = batch.remote.iter().filter(|request| request.is_in_epoch);
+            found.extend(requests.map(|request| (*round, request.from)));
+        }
+        found
+    }
+
+    /// Confirms one follower's request ahead of the rest of its round.
+    fn confirm_request<M: ReadMsg>(&mut self, round: u64, from: NodeId, out: &mut Effects<M>) {
+        let Some(pending) = self.in_flight.iter_mut().find(|pending| pending.round == round) else { return };
+        for request in pending.batch.remote.extract_if(.., |request| request.from == from) {
+            request.confirm(pending.index, out);
+        }
+        // An empty round has no timeout, and would keep the rounds behind it from expiring.
+        self.in_flight.retain(|pending| !pending.batch.is_empty());
     }
 
     /// Moves the reads of the rounds in progress back into the waiting batch. A new leader calls it for the reads that
@@ -422,7 +532,11 @@ impl Reads {
         }
         newest.sent_at = now;
         let round = newest.round;
-        send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
+        self.send_request(leader, round, send_context, out);
+    }
+
+    fn send_request<M: ReadMsg>(&self, to: NodeId, round: u64, send_context: &SendContext<'_>, out: &mut Effects<M>) {
+        send_context.send(to, Channel::Heartbeat, M::request(send_context.epoch, self.id(round)), out);
     }
 
     /// When the oldest read times out, the next round is due, or a follower of `leader` retransmits its request.
@@ -486,6 +600,7 @@ impl Rounds {
     /// The local time until which a peer that responded to round `count` with `vote_delay` votes for no other leader.
     /// Zero if the round is too old to be remembered.
     pub(crate) fn no_vote_until(&self, count: u64, vote_delay: Nanos, cfg: &Config) -> Nanos {
+        let vote_delay = if has_bug!(cfg, LeaseOutlastsPromise) { cfg.election_min } else { vote_delay };
         self.sent_at(count).map_or(Nanos::ZERO, |at| at.after(by_own_clock(vote_delay, cfg)))
     }
 

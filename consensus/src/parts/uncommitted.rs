@@ -85,6 +85,7 @@ pub(crate) fn reject_stopped<I, M>(input: Input<I>, out: &mut Effects<M>) {
                 out.push(Effect::Read { id, outcome: Err(ReadError::NoLeader) });
             }
         }
+        Input::LeaseRead(id) => out.push(Effect::Read { id, outcome: Err(ReadError::NoLeader) }),
         Input::Admin { id, .. } => {
             out.push(Effect::Admin { id, outcome: Err(AdminError::NotLeader { leader: None }) });
         }

@@ -279,7 +279,8 @@ impl Protocol for Paxos {
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Waiting { peer } => self.on_waiting(peer),
-            Input::Read(ids) => self.confirm_or_queue_reads(ids, out),
+            Input::Read(ids) => self.on_read(ids, out),
+            Input::LeaseRead(id) => self.on_lease_read(id, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
             Input::Admin { id, op: AdminOp::Campaign } => {
                 self.campaign_early(out);
@@ -381,7 +382,9 @@ impl Paxos {
             PaxosMsg::HeartbeatReply { ballot, round, vote_delay } => {
                 self.on_heartbeat_reply(from, ballot, round, vote_delay, out);
             }
-            PaxosMsg::ReadIndex { ctx } if self.role == Role::Leader => self.on_read_index(from, ctx, out),
+            PaxosMsg::ReadIndex { ballot, ctx } if self.role == Role::Leader => {
+                self.on_read_index(from, ballot, ctx, out)
+            }
             PaxosMsg::ReadIndex { .. } => {}
             PaxosMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             PaxosMsg::Lead { ballot } => self.on_lead(ballot, out),

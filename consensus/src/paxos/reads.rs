@@ -4,16 +4,16 @@
 //! promised a higher ballot, so no other leader had decided anything when the round was sent. The lease is the time
 //! after a round during which acceptors reject other candidates.
 
-use triune_storage::Index;
+use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Paxos, wire::PaxosMsg};
 use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, lease_until};
-use crate::{Effects, ReadMode, Role};
+use crate::{Effects, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
-    fn request(ctx: RoundId) -> Self {
-        Self::ReadIndex { ctx }
+    fn request(ballot: Epoch, ctx: RoundId) -> Self {
+        Self::ReadIndex { ballot, ctx }
     }
 
     fn response(ctx: RoundId, index: Index) -> Self {
@@ -32,7 +32,7 @@ impl ServesReads for Paxos {
             (Role::Leader, _) if self.knows_all_decisions() => {
                 ReadRole::Leader { commit: self.decided, is_immediate: self.may_read_immediately() }
             }
-            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            (Role::Follower, Some(leader)) if !self.amnesia => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
         }
     }
@@ -41,10 +41,22 @@ impl ServesReads for Paxos {
         self.send_heartbeats(round, audience, out);
     }
 
-    fn quorum_responded(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64, requester: Option<NodeId>) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
-        self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
+        self.config().is_read_quorum(|node| node == self.cfg.node || Some(node) == requester || answered(node))
+    }
+
+    fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<PaxosMsg>) {
+        self.confirm_or_queue_reads(ids, out);
+    }
+
+    fn on_lease_request(&mut self, out: &mut Effects<PaxosMsg>) {
+        let Some(lead) = self.lead.as_mut() else { return };
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_heartbeat(out);
+        }
     }
 }
 
@@ -60,13 +72,5 @@ impl Paxos {
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void)?;
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
-    }
-
-    pub(super) fn on_lease_request(&mut self, out: &mut Effects<PaxosMsg>) {
-        let Some(lead) = self.lead.as_mut() else { return };
-        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
-        if is_round_due {
-            self.broadcast_heartbeat(out);
-        }
     }
 }

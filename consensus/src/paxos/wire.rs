@@ -151,8 +151,8 @@ pub enum PaxosMsg {
         /// How long after this round the sender rejects other candidates.
         vote_delay: Nanos,
     },
-    /// A follower requests a read index.
-    ReadIndex { ctx: RoundId },
+    /// A follower requests a read index. It has promised nothing after `ballot`.
+    ReadIndex { ballot: Epoch, ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
     /// Asks the leader for a snapshot, because the sender has its log but has lost its state.
@@ -317,8 +317,9 @@ impl Wire for PaxosMsg {
                 put_round(buf, *round);
                 buf.put_u64_le(vote_delay.0);
             }
-            Self::ReadIndex { ctx } => {
+            Self::ReadIndex { ballot, ctx } => {
                 buf.put_u8(READ_INDEX);
+                buf.put_u64_le(ballot.0);
                 put_round(buf, *ctx);
             }
             Self::ReadIndexReply { ctx, index } => {
@@ -437,7 +438,7 @@ impl Wire for PaxosMsg {
                 round: cursor.round()?,
                 vote_delay: Nanos(cursor.u64()?),
             },
-            READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
+            READ_INDEX => Self::ReadIndex { ballot: cursor.epoch()?, ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             LEAD => Self::Lead { ballot: cursor.epoch()? },
             SNAPSHOT_REQUEST => Self::SnapshotRequest { ballot: cursor.epoch()?, at_least: cursor.index()? },
@@ -526,7 +527,7 @@ mod tests {
                 8 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Rejected { prev: index, hint: last } },
                 9 => PaxosMsg::Heartbeat { ballot, decided: index, matched: index, round, lease: Nanos(n) },
                 10 => PaxosMsg::HeartbeatReply { ballot, round, vote_delay: Nanos(n) },
-                11 => PaxosMsg::ReadIndex { ctx: round },
+                11 => PaxosMsg::ReadIndex { ballot, ctx: round },
                 12 => PaxosMsg::ReadIndexReply { ctx: round, index },
                 13 => PaxosMsg::Lead { ballot },
                 _ => PaxosMsg::ChunkReply { ballot, position: last, upto: n },

@@ -266,6 +266,7 @@ impl Protocol for Raft {
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Waiting { peer } => self.on_waiting(peer),
             Input::Read(ids) => self.on_read(ids, out),
+            Input::LeaseRead(id) => self.on_lease_read(id, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
@@ -354,9 +355,9 @@ impl Raft {
             RaftMsg::HeartbeatReply { term, round, vote_delay } => {
                 self.on_heartbeat_reply(from, term, round, vote_delay, out);
             }
-            RaftMsg::ReadIndex { ctx } if self.role == Role::Leader => {
+            RaftMsg::ReadIndex { term, ctx } if self.role == Role::Leader => {
                 self.record_activity();
-                self.on_read_index(from, ctx, out);
+                self.on_read_index(from, term, ctx, out);
             }
             RaftMsg::ReadIndex { .. } => {}
             RaftMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),

@@ -104,7 +104,7 @@ impl Raft {
         };
         let wakes = match input {
             Input::Propose(_) | Input::Admin { .. } | Input::Lease => leads,
-            Input::Read(_) => true,
+            Input::Read(_) | Input::LeaseRead(_) => true,
             Input::Message { .. } | Input::Link { .. } | Input::Wake(_)
                 if leads && has_bug!(self.cfg, QuiescentLeaderIgnoresPeers) =>
             {

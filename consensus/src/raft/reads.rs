@@ -3,7 +3,7 @@
 //! A leader confirms reads only after it has committed an entry of its own term. The lease (6.4.1) is the time after a
 //! heartbeat round during which followers refuse to vote for other candidates.
 
-use triune_storage::Index;
+use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Raft, wire::RaftMsg};
@@ -11,8 +11,8 @@ use crate::parts::{Audience, ReadMsg, ReadRole, Reads, RoundId, SendContext, Ser
 use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
-    fn request(ctx: RoundId) -> Self {
-        Self::ReadIndex { ctx }
+    fn request(term: Epoch, ctx: RoundId) -> Self {
+        Self::ReadIndex { term, ctx }
     }
 
     fn response(ctx: RoundId, index: Index) -> Self {
@@ -31,7 +31,7 @@ impl ServesReads for Raft {
             (Role::Leader, _) if self.has_committed_in_term() => {
                 ReadRole::Leader { commit: self.commit, is_immediate: self.may_read_immediately() }
             }
-            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            (Role::Follower, Some(leader)) if !self.amnesia => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
         }
     }
@@ -40,15 +40,13 @@ impl ServesReads for Raft {
         self.send_heartbeats(round, audience, out);
     }
 
-    fn quorum_responded(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64, requester: Option<NodeId>) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.round >= round);
-        self.config().is_read_quorum(|node| node == self.cfg.node || answered(node))
+        self.config().is_read_quorum(|node| node == self.cfg.node || Some(node) == requester || answered(node))
     }
-}
 
-impl Raft {
-    pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<RaftMsg>) {
+    fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<RaftMsg>) {
         self.record_activity();
         if self.config().is_witness(self.cfg.node) {
             for id in ids {
@@ -59,6 +57,17 @@ impl Raft {
         self.confirm_or_queue_reads(ids, out);
     }
 
+    fn on_lease_request(&mut self, out: &mut Effects<RaftMsg>) {
+        self.record_activity();
+        let Some(lead) = self.lead.as_mut() else { return };
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_heartbeat(out);
+        }
+    }
+}
+
+impl Raft {
     /// Whether reads need no heartbeat round: this leader knows the commit index, and is the only voter or has a lease.
     fn may_read_immediately(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
@@ -70,14 +79,5 @@ impl Raft {
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.quiescent)?;
         lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
-    }
-
-    pub(super) fn on_lease_request(&mut self, out: &mut Effects<RaftMsg>) {
-        self.record_activity();
-        let Some(lead) = self.lead.as_mut() else { return };
-        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
-        if is_round_due {
-            self.broadcast_heartbeat(out);
-        }
     }
 }

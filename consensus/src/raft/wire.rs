@@ -9,7 +9,7 @@
 //! | `TimeoutNow` | vote | thesis 3.10 | |
 //! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
 //! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
-//! | `ReadIndex` | heartbeat | thesis 6.4 | |
+//! | `ReadIndex` | heartbeat | thesis 6.4 | carries the term, and so counts as a `HeartbeatReply` |
 //! | `Suffix`, `SuffixRequest` | log | ours: log transfer outside replication | |
 //! | `Offer`, `Chunk` | bulk | figure 5.3 | the receiver chooses the offset |
 //!
@@ -101,8 +101,8 @@ pub enum RaftMsg {
         /// How long after this round the follower rejects other candidates.
         vote_delay: Nanos,
     },
-    /// A follower requests a read index.
-    ReadIndex { ctx: RoundId },
+    /// A follower requests a read index. It has promised nothing after `term`.
+    ReadIndex { term: Epoch, ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     ReadIndexReply { ctx: RoundId, index: Index },
     /// The leader is quiescing with a fully committed log. A follower with the same log quiesces too.
@@ -174,7 +174,7 @@ pub enum RaftMsg {
 }
 
 impl RaftMsg {
-    /// The term that the message carries, if any.
+    /// The term that the receiver adopts if it is newer. That of a `ReadIndex` never is, because it goes to its leader.
     pub const fn term(&self) -> Option<Epoch> {
         match self {
             Self::PreVote { term, .. }
@@ -260,8 +260,9 @@ impl Wire for RaftMsg {
                 put_round(buf, *round);
                 buf.put_u64_le(vote_delay.0);
             }
-            Self::ReadIndex { ctx } => {
+            Self::ReadIndex { term, ctx } => {
                 buf.put_u8(READ_INDEX);
+                buf.put_u64_le(term.0);
                 put_round(buf, *ctx);
             }
             Self::ReadIndexReply { ctx, index } => {
@@ -361,7 +362,7 @@ impl Wire for RaftMsg {
             HEARTBEAT_REPLY => {
                 Self::HeartbeatReply { term: cursor.epoch()?, round: cursor.round()?, vote_delay: Nanos(cursor.u64()?) }
             }
-            READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
+            READ_INDEX => Self::ReadIndex { term: cursor.epoch()?, ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             TIMEOUT_NOW => Self::TimeoutNow { term: cursor.epoch()? },
             QUIESCE => Self::Quiesce { term: cursor.epoch()?, last: cursor.position()? },

@@ -82,7 +82,8 @@ impl<S: Subject> Simulation<S> {
         let key = self.rng.below(KEYS as u64);
         let began_at = self.observer.applied_max();
         self.reads.insert(ReadId(id), (node, PendingRead { id, key, call: self.now, began_at }));
-        self.step(node, Input::Read(vec![ReadId(id)]));
+        let input = if id.is_multiple_of(3) { Input::LeaseRead(ReadId(id)) } else { Input::Read(vec![ReadId(id)]) };
+        self.step(node, input);
     }
 
     fn checkpoint(&mut self, node: NodeId) {

@@ -132,7 +132,7 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
     cfg.promote_lag_max = 10;
     cfg.election_max = Nanos::from_millis(one_of(rng, &[1_020, 1_300, 2_000]));
     cfg.quiesce_after = one_of(rng, &[0, 1, 2, 5]);
-    cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::ReadIndex, ReadMode::Lease]);
+    cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::LeaseOnRequest, ReadMode::Lease]);
     #[cfg(feature = "mutants")]
     {
         cfg.mutant = plan.mutant;
@@ -142,7 +142,7 @@ fn draw_config(rng: &mut Rng, plan: &Plan) -> Config {
 
 /// Varies a member's read mode and vote delay. The timeouts that bound an election are shared.
 pub(super) fn vary_settings(rng: &mut Rng, cfg: &mut Config) {
-    cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::Lease, ReadMode::Lease]);
+    cfg.read = one_of(rng, &[ReadMode::ReadIndex, ReadMode::LeaseOnRequest, ReadMode::Lease]);
     cfg.election_min = Nanos::from_millis(one_of(rng, &[300, 700, 1_000]));
     cfg.priority = one_of(rng, &[0, 128, u8::MAX]);
 }

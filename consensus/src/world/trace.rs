@@ -77,6 +77,7 @@ pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static
         Input::Propose(proposals) => (None, format!("{} commands", proposals.len())),
         Input::Waiting { peer } => (Some(*peer), String::new()),
         Input::Read(ids) => (None, format!("{ids:?}")),
+        Input::LeaseRead(id) => (None, format!("{id:?}")),
         Input::Admin { op, .. } => (None, format!("{op:?}")),
         Input::Persisted(seq) => (None, format!("{seq:?}")),
         Input::Applied { upto } | Input::Compact { upto } | Input::ForceCompact { upto } => {

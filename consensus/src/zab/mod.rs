@@ -249,7 +249,8 @@ impl Protocol for Zab {
             Input::Timeout => self.on_timeout(out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Waiting { peer } => self.on_waiting(peer),
-            Input::Read(ids) => self.queue_reads(ids, out),
+            Input::Read(ids) => self.on_read(ids, out),
+            Input::LeaseRead(id) => self.on_lease_read(id, out),
             Input::Admin { id, op } => self.on_admin(id, op, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),
@@ -345,7 +346,7 @@ impl Zab {
             ZabMsg::Pong { epoch, round, vote_delay, commit } => {
                 self.on_pong(from, epoch, round, vote_delay, commit, out)
             }
-            ZabMsg::Sync { ctx } if self.role == Role::Leader => self.on_read_index(from, ctx, out),
+            ZabMsg::Sync { epoch, ctx } if self.role == Role::Leader => self.on_read_index(from, epoch, ctx, out),
             ZabMsg::Sync { .. } => {}
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),

@@ -9,16 +9,16 @@
 //! 3. The lease: after a round, a follower does not campaign or promise another leader for the time in its reply. That
 //!    commitment is durable before the reply is sent.
 
-use triune_storage::Index;
+use triune_storage::{Epoch, Index};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Zab, wire::ZabMsg};
 use crate::parts::{Audience, ReadMsg, ReadRole, Reads, SendContext, ServesReads, lease_until};
-use crate::{Effects, ReadMode, Role, RoundId};
+use crate::{Effects, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
-    fn request(ctx: RoundId) -> Self {
-        Self::Sync { ctx }
+    fn request(epoch: Epoch, ctx: RoundId) -> Self {
+        Self::Sync { epoch, ctx }
     }
 
     fn response(ctx: RoundId, index: Index) -> Self {
@@ -35,7 +35,7 @@ impl ServesReads for Zab {
     fn read_role(&self) -> ReadRole {
         match (self.role, self.leader()) {
             (Role::Leader, _) => ReadRole::Leader { commit: self.commit, is_immediate: self.may_read_immediately() },
-            (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
+            (Role::Follower, Some(leader)) if !self.amnesia => ReadRole::Follower(leader),
             _ => ReadRole::NoLeader,
         }
     }
@@ -44,13 +44,24 @@ impl ServesReads for Zab {
         self.send_pings(round, audience, out);
     }
 
-    fn quorum_responded(&self, round: u64) -> bool {
+    fn quorum_responded(&self, round: u64, requester: Option<NodeId>) -> bool {
         // A prospective leader also has peers, but does not know what is committed.
         let Some(lead) = self.lead.as_ref().filter(|_| self.role == Role::Leader) else { return false };
-        let answered = |node: NodeId| {
-            node == self.cfg.node || lead.peers.get(&node).is_some_and(|peer| peer.progress.round >= round)
-        };
-        self.possible_configs().all(|(_, config)| config.is_read_quorum(answered))
+        let answered = |node: NodeId| lead.peers.get(&node).is_some_and(|peer| peer.progress.round >= round);
+        let counts = |node: NodeId| node == self.cfg.node || Some(node) == requester || answered(node);
+        self.possible_configs().all(|(_, config)| config.is_read_quorum(counts))
+    }
+
+    fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<ZabMsg>) {
+        self.queue_reads(ids, out);
+    }
+
+    fn on_lease_request(&mut self, out: &mut Effects<ZabMsg>) {
+        let Some(lead) = self.lead.as_mut().filter(|_| self.role == Role::Leader) else { return };
+        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
+        if is_round_due {
+            self.broadcast_ping(out);
+        }
     }
 }
 
@@ -71,13 +82,5 @@ impl Zab {
         let leases = self.possible_configs().map(|(_, config)| lease_until(config, &self.cfg, self.now, until));
         // `None` sorts first, so there is no lease unless every configuration grants one.
         leases.min()?
-    }
-
-    pub(super) fn on_lease_request(&mut self, out: &mut Effects<ZabMsg>) {
-        let Some(lead) = self.lead.as_mut().filter(|_| self.role == Role::Leader) else { return };
-        let is_round_due = lead.lease_demand.add(self.now, &self.cfg);
-        if is_round_due {
-            self.broadcast_ping(out);
-        }
     }
 }

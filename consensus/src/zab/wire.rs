@@ -231,8 +231,8 @@ pub enum ZabMsg {
         /// The follower's commit index.
         commit: Index,
     },
-    /// A follower requests a read index.
-    Sync { ctx: RoundId },
+    /// A follower requests a read index. It has promised nothing after `epoch`.
+    Sync { epoch: Epoch, ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     SyncReply { ctx: RoundId, index: Index },
     /// Asks the leader for a snapshot, because the sender has its log but has lost its state.
@@ -418,8 +418,9 @@ impl Wire for ZabMsg {
                 buf.put_u64_le(vote_delay.0);
                 buf.put_u64_le(commit.0);
             }
-            Self::Sync { ctx } => {
+            Self::Sync { epoch, ctx } => {
                 buf.put_u8(SYNC);
+                buf.put_u64_le(epoch.0);
                 put_round(buf, *ctx);
             }
             Self::SyncReply { ctx, index } => {
@@ -485,7 +486,7 @@ impl Wire for ZabMsg {
         let kind = cursor.u8()?;
         let msg = match kind {
             LOOK => Self::Look { round: cursor.round()?, transfer: cursor.bool("transfer")? },
-            SYNC => Self::Sync { ctx: cursor.round()? },
+            SYNC => Self::Sync { epoch: cursor.epoch()?, ctx: cursor.round()? },
             SYNC_REPLY => Self::SyncReply { ctx: cursor.round()?, index: cursor.index()? },
             // The ranges rely on the order of the kind numbers above.
             TRUNC..=NEW_LEADER | ACK_LEADER..=PING => decode_synced(kind, &mut cursor, spare)?,

@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 #![cfg(all(any(feature = "raft", feature = "paxos", feature = "zab"), feature = "check"))]
 
-use triune_consensus::Input;
 use triune_consensus::invariants::Subject;
-use triune_consensus::world::Notification;
+use triune_consensus::world::{Notification, put};
+use triune_consensus::{Input, Proposal, ProposalId};
 use triune_transport::{LinkSession, Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -57,6 +57,29 @@ fn one_snapshot_is_enough_in_paxos() {
 fn one_snapshot_is_enough_in_zab() {
     [false, true].into_iter().for_each(one_snapshot_is_enough::<triune_consensus::zab::Zab>);
 }
+
+/// The number of missed entries does not matter, only their size.
+fn a_follower_that_has_missed_many_small_entries_needs_no_snapshot<S: Subject>() {
+    let mut pump = Pump::<S>::new(3);
+    let leader = pump.elect();
+    let follower = pump.nodes.keys().copied().find(|id| *id != leader).unwrap();
+    pump.crash(follower, 0);
+    for _ in 0..12 {
+        let proposal = |id| Proposal { id: ProposalId(id), head: put(0, id), sections: Vec::new() };
+        let proposals = (0..1_000).map(|_| proposal(pump.next_id())).collect();
+        pump.step(leader, Input::Propose(proposals));
+        pump.settle();
+    }
+    pump.checkpoint(leader);
+
+    pump.restart(follower);
+    pump.step(leader, Input::Link { peer: follower, session: LinkSession(1), up: true });
+    pump.pass(Nanos::from_secs(1));
+    assert!(!pump.notifications.iter().any(|(_, it)| matches!(it, Notification::Installed(_))));
+    assert_eq!(pump.nodes[&follower].machine.values, pump.nodes[&leader].machine.values);
+}
+
+for_each_protocol!(a_follower_that_has_missed_many_small_entries_needs_no_snapshot);
 
 /// The new leader has never heard from the old one, and has compacted the start of its log.
 fn a_former_leader_needs_no_snapshot<S: Subject>() {

@@ -161,32 +161,7 @@ fn a_slow_link_gets_a_longer_lease<S: Subject>() {
     }
 }
 
-/// Makes each of the claims a test of each protocol.
-macro_rules! tests {
-    ($($claim:ident),*) => {
-        $(mod $claim {
-            #[cfg(feature = "raft")]
-            #[test]
-            fn raft() {
-                super::$claim::<triune_consensus::raft::Raft>();
-            }
-
-            #[cfg(feature = "paxos")]
-            #[test]
-            fn paxos() {
-                super::$claim::<triune_consensus::paxos::Paxos>();
-            }
-
-            #[cfg(feature = "zab")]
-            #[test]
-            fn zab() {
-                super::$claim::<triune_consensus::zab::Zab>();
-            }
-        })*
-    };
-}
-
-tests!(
+for_each_protocol!(
     the_first_survivor_is_elected_immediately,
     a_rejected_turn_is_followed_by_others,
     turns_that_overlap_do_not_split_the_vote,

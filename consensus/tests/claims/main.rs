@@ -2,6 +2,31 @@
 //!
 //! The files share one binary, so that their common code is compiled and linked once.
 
+/// Makes each of the claims a test of each protocol.
+macro_rules! for_each_protocol {
+    ($($claim:ident),*) => {
+        $(mod $claim {
+            #[cfg(feature = "raft")]
+            #[test]
+            fn raft() {
+                super::$claim::<triune_consensus::raft::Raft>();
+            }
+
+            #[cfg(feature = "paxos")]
+            #[test]
+            fn paxos() {
+                super::$claim::<triune_consensus::paxos::Paxos>();
+            }
+
+            #[cfg(feature = "zab")]
+            #[test]
+            fn zab() {
+                super::$claim::<triune_consensus::zab::Zab>();
+            }
+        })*
+    };
+}
+
 mod catch_up;
 mod common;
 mod crash_hint;
@@ -21,6 +46,7 @@ mod raft_quiescence;
 mod raft_quorums;
 mod raft_repair;
 mod raft_scripts;
+mod reads;
 mod replica;
 mod scripts;
 mod zab_paper;

@@ -60,7 +60,9 @@ impl ScriptFormat for Paxos {
             PaxosMsg::HeartbeatReply { ballot, round, vote_delay: _ } => {
                 format!("HeartbeatReply ballot={} round={}", number(*ballot), round.count)
             }
-            PaxosMsg::ReadIndex { ctx } => format!("ReadIndex question={}", ctx.count),
+            PaxosMsg::ReadIndex { ballot, ctx } => {
+                format!("ReadIndex ballot={} question={}", number(*ballot), ctx.count)
+            }
             PaxosMsg::ReadIndexReply { ctx, index } => {
                 format!("ReadIndexReply question={} index={}", ctx.count, index.0)
             }

@@ -39,7 +39,7 @@ impl ScriptFormat for Raft {
             RaftMsg::HeartbeatReply { term, round, vote_delay: _ } => {
                 format!("HeartbeatReply term={} round={}", term.0, round.count)
             }
-            RaftMsg::ReadIndex { ctx } => format!("ReadIndex question={}", ctx.count),
+            RaftMsg::ReadIndex { term, ctx } => format!("ReadIndex term={} question={}", term.0, ctx.count),
             RaftMsg::ReadIndexReply { ctx, index } => {
                 format!("ReadIndexReply question={} index={}", ctx.count, index.0)
             }

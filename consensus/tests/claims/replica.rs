@@ -102,7 +102,7 @@ impl Follower {
         let round = RoundId { boot: 1, count: 1 };
         self.inject(&RaftMsg::Heartbeat { term: TERM, commit, matched, round, lease: Nanos::ZERO });
         self.step(MachineInput::Request(ReplicaRequest::Read { token, query: () }));
-        let asked = |msg: &RaftMsg| if let RaftMsg::ReadIndex { ctx } = msg { Some(*ctx) } else { None };
+        let asked = |msg: &RaftMsg| if let RaftMsg::ReadIndex { ctx, .. } = msg { Some(*ctx) } else { None };
         let ctx = self.sent.iter().find_map(asked).unwrap();
         self.sent.clear();
         self.inject(&RaftMsg::ReadIndexReply { ctx, index });

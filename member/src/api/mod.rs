@@ -117,6 +117,10 @@ pub struct WaitPolicy {
 pub enum Consistency {
     /// Every write that any member acknowledged before the read began.
     Linearizable,
+    /// The same, as long as the members' clocks keep within their drift. The leader serves it under its lease, without a
+    /// message, unless `consensus.read` is `read-index`. While it has such reads, an election after its crash waits for
+    /// that lease. No write may depend on the result.
+    Leased,
     /// Those that this member has applied. The read may be stale, but needs no leader. etcd calls it serializable.
     Local,
 }

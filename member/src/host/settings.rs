@@ -120,9 +120,9 @@ crate::settings! {
     pub struct ConsensusSettings: Default {
         /// Consensus protocol: raft, paxos or zab; fixed at bootstrap. Accepts per-group overrides, as in raft,2000=zab
         protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
-        /// Linearizable read mode: read-index (a heartbeat round) or lease (a leader lease; see
-        /// --consensus-clock-drift-max)
-        read: ReadMode = read_mode, local("consensus.read", "consensus-read", "read-index").named("MODE");
+        /// Reads that the leader serves under its lease, which relies on --consensus-clock-drift-max: cache-lease (only
+        /// those of the cache), lease (all) or read-index (none)
+        read: ReadMode = read_mode, local("consensus.read", "consensus-read", "cache-lease").named("MODE");
         /// Maximum clock drift rate that leader leases tolerate
         drift_ppm: u32 = drift, local("consensus.clock_drift_max", "consensus-clock-drift-max", "1%").named("PERCENT");
         /// Interval between heartbeats
@@ -179,8 +179,9 @@ const fn is_zero_or_from_1s(time: Duration) -> bool {
 fn read_mode(text: &str) -> Parsed<ReadMode> {
     match text {
         "read-index" => Ok(ReadMode::ReadIndex),
+        "cache-lease" => Ok(ReadMode::LeaseOnRequest),
         "lease" => Ok(ReadMode::Lease),
-        _ => Err("read-index or lease"),
+        _ => Err("cache-lease, lease or read-index"),
     }
 }
 

@@ -214,6 +214,8 @@ pub(super) enum ToReplica {
     },
     /// Get a read index, and respond with `ToPipeline::ReadReady`.
     Read(ReadId),
+    /// Like `Read`, for reads that the leader's lease may confirm.
+    LeaseRead(ReadId),
     /// Change the configuration, or transfer the leadership.
     Admin {
         id: AdminId,

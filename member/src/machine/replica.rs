@@ -107,6 +107,7 @@ fn with_message_type<M>(input: Input<Infallible>) -> Input<M> {
         Input::Propose(batch) => Input::Propose(batch),
         Input::Waiting { peer } => Input::Waiting { peer },
         Input::Read(ids) => Input::Read(ids),
+        Input::LeaseRead(id) => Input::LeaseRead(id),
         Input::Admin { id, op } => Input::Admin { id, op },
         Input::Persisted(seq) => Input::Persisted(seq),
         Input::Applied { upto } => Input::Applied { upto },

@@ -5,7 +5,7 @@ use std::ops::ControlFlow::Break;
 use triune_cache::internal::partition::Ownership;
 use triune_cache::testing::hosting::DurableCall;
 use triune_cache::testing::server::{Client, Clock, Effect, Flow, Input, Reading, Server, Settings};
-use triune_consensus::MachineInput;
+use triune_consensus::{MachineInput, ReadMode};
 use triune_member::api::{self, Call, FIRST_GROUP, Request, RequestError, RequestId};
 use triune_member::{ProtocolKind, Protocols};
 use triune_transport::{Channel, Nanos};
@@ -87,7 +87,7 @@ fn a_long_redis_pipeline_takes_few_round_trips() {
     let mut c = distant(Protocols::default());
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
 
-    // At a follower, each request first travels to the leader, and its commit comes back.
+    // At a follower, each write first travels to the leader, and its commit comes back.
     for (n, round_trips_each) in [(leader, 1), (follower, 2)] {
         let transactions = each(20, &|_| format!("MULTI\r\nINCR n{n}\r\nGET none\r\nEXEC\r\n"));
         let results = each(20, &|i| format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:{i}\r\n$-1\r\n"));
@@ -101,7 +101,29 @@ fn a_long_redis_pipeline_takes_few_round_trips() {
         for (input, replies, requests) in cases {
             let (output, round_trips) = run_pipeline(&mut c, n, &input);
             assert!(output == replies, "wrong replies to {}", &input[..10]);
-            assert_eq!(round_trips, requests * round_trips_each, "member {n}: {}", &input[..10]);
+            let expected = if input.starts_with("GET") { requests } else { requests * round_trips_each };
+            assert_eq!(round_trips, expected, "member {n}: {}", &input[..10]);
+        }
+    }
+}
+
+#[test]
+fn only_the_cache_reads_under_the_lease_and_a_follower_takes_one_round_trip() {
+    for kind in ProtocolKind::ALL {
+        let mut c = distant(kind.into());
+        c.read_mode = ReadMode::LeaseOnRequest;
+        (0..3).for_each(|n| c.stop(n));
+        (0..3).for_each(|n| c.start(n));
+        c.settle();
+        c.run_for(Nanos::from_secs(1));
+        let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+
+        let cache_reads = [leader, leader, follower].map(|n| run_pipeline(&mut c, n, "GET k\r\n").1);
+        assert_eq!(cache_reads, [1, 0, 1], "{kind:?}: the first read requests the lease");
+        for n in [leader, follower] {
+            let began = c.now;
+            c.call(n, get("k")).unwrap();
+            assert_eq!(c.now.since(began), ROUND_TRIP, "{kind:?}, member {n}");
         }
     }
 }
@@ -110,12 +132,11 @@ fn a_long_redis_pipeline_takes_few_round_trips() {
 fn a_follower_serves_reads_although_each_response_comes_after_a_retransmission() {
     for kind in ProtocolKind::ALL {
         let mut c = distant(kind.into());
-        c.latency = Nanos::from_millis(150);
+        c.latency = Nanos::from_millis(200);
         let began = c.now;
         let follower = c.a_follower();
         assert!(c.call(follower, get("k")).is_ok(), "{kind:?}");
-        // One round trip to the leader, and the leader's to a quorum.
-        assert_eq!(c.now.since(began), Nanos::from_millis(600), "{kind:?}");
+        assert_eq!(c.now.since(began), Nanos::from_millis(400), "{kind:?}");
     }
 }
 
@@ -123,9 +144,9 @@ fn a_follower_serves_reads_although_each_response_comes_after_a_retransmission()
 fn a_read_does_not_wait_for_the_round_before_it() {
     for kind in ProtocolKind::ALL {
         let mut c = distant(kind.into());
-        for (n, round_trips) in [(c.leader().unwrap(), 1), (c.a_follower(), 2)] {
-            // A read each millisecond waits at most 2 ms for its round, at the follower and again at the leader.
-            let wait_max = (ROUND_TRIP.as_millis() + 2) * round_trips;
+        for n in [c.leader().unwrap(), c.a_follower()] {
+            // A read each millisecond waits at most 2 ms for the leader's round, or for the follower's request.
+            let wait_max = ROUND_TRIP.as_millis() + 2;
             let frames_before = c.sent(n, Channel::Heartbeat);
             let mut reads = Vec::new();
             for ms in 0..60 {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use triune_consensus::{
-    Config, Configuration, Entry, Index, IoSeq, Machine, MachineEffect, MachineInput, Position, Recovered, Role,
-    SnapshotDescriptor,
+    Config, Configuration, Entry, Index, IoSeq, Machine, MachineEffect, MachineInput, Position, ReadMode, Recovered,
+    Role, SnapshotDescriptor,
 };
 use triune_kv::internal::mvcc;
 use triune_kv::internal::store::{self as kv, StreamId, WatchRequest};
@@ -145,6 +145,8 @@ pub(super) struct Cluster {
     pub(super) wall_ms: u64,
     /// The [`Config::batch_after`] of members that are started from now on.
     pub(super) batch_after: u32,
+    /// The [`Config::read`] of members that are started from now on.
+    pub(super) read_mode: ReadMode,
     /// The [`Config::priority`] of members that are started from now on.
     pub(super) priority: u8,
     protocols: Protocols,
@@ -161,12 +163,7 @@ impl Cluster {
         Self::with_protocols(count, limits, keep_bytes, Protocols::default())
     }
 
-    pub(super) fn with_protocols(
-        count: u64,
-        limits: impl Into<Limits>,
-        keep_bytes: u64,
-        protocols: Protocols,
-    ) -> Self {
+    pub(super) fn with_protocols(count: u64, limits: impl Into<Limits>, keep_bytes: u64, protocols: Protocols) -> Self {
         let Limits { member: limits, stores } = limits.into();
         let formed: Vec<FormedMember> = (1..=count)
             .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 10), peer_addr: format!("m{n}:2380") })
@@ -221,6 +218,7 @@ impl Cluster {
             limits,
             stores: stores.list().with::<Counter>(()),
             keep_bytes,
+            read_mode: ReadMode::ReadIndex,
             version_max: ClusterVersion::NEWEST,
             zones: 0,
             wall_ms: 1_700_000_000_000,
@@ -241,10 +239,10 @@ impl Cluster {
         cluster
     }
 
-    /// Gives a new cluster this many data groups. All groups together then keep at most 16 KiB of their logs for followers.
+    /// Gives a new cluster this many data groups. All groups together then keep at most 8 KiB of their logs for followers.
     pub(super) fn with_data_groups(mut self, total: u32) -> Self {
         if total > 0 {
-            self.keep_bytes = self.keep_bytes.min(16 << 10);
+            self.keep_bytes = self.keep_bytes.min(8 << 10);
             (0..self.nodes.len()).for_each(|n| self.stop(n));
             (0..self.nodes.len()).for_each(|n| self.start(n));
             self.add_data_groups(total);
@@ -323,6 +321,7 @@ impl Cluster {
         replica.batch_after = self.batch_after;
         replica.priority = self.priority;
         replica.keep_bytes = self.keep_bytes;
+        replica.read = self.read_mode;
         let mut addrs = ClientAddrs::default();
         addrs.set(ClientAddrs::ZONE, n.checked_rem(self.zones).map(|zone| format!("z{zone}")).unwrap_or_default());
         let config = MemberConfig {

@@ -149,7 +149,8 @@ fn nine_members_with_nine_data_groups_each_lead_one() {
 #[test]
 fn the_data_groups_of_one_or_two_members_gain_voters_as_the_cluster_grows() {
     for (protocol, members) in ProtocolKind::ALL.into_iter().flat_map(|protocol| [(protocol, 1), (protocol, 2)]) {
-        let c = &mut Cluster::with_protocols(members, MemberLimits::default(), 4_000, protocol.into()).with_data_groups(2);
+        let c =
+            &mut Cluster::with_protocols(members, MemberLimits::default(), 4_000, protocol.into()).with_data_groups(2);
         c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 2)]))).unwrap();
         (0..2).for_each(|partition| produce(c, partition, 10));
         (members..3).for_each(|_| join(c));

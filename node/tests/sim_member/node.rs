@@ -24,6 +24,8 @@ use crate::pipeline::RowsByGroup;
 use crate::typed::{StoreLimits, WithKv as _};
 
 pub const GROUP: GroupId = GroupId(0);
+/// The drift that leases allow for. A clock that drifts does so by exactly this much.
+pub const DRIFT_PPM: i32 = 1_000;
 
 /// The consensus protocol: `TRIUNE_SIM_PROTOCOL`, or Raft.
 pub fn protocols() -> Protocols {
@@ -214,10 +216,13 @@ impl Node {
         // The clients are far slower than real ones, so a leader batches sooner and for longer.
         replica.batch_after = (boot % 5) as u32;
         replica.batch_delay = Nanos::from_millis(10);
+        replica.drift_ppm = DRIFT_PPM as u32;
         // The read mode and vote delay vary between members and between starts.
-        if !boot.is_multiple_of(3) {
-            replica.read = ReadMode::Lease;
-        }
+        replica.read = match boot % 6 {
+            0 => ReadMode::ReadIndex,
+            1 | 2 => ReadMode::Lease,
+            _ => ReadMode::LeaseOnRequest,
+        };
         if boot.is_multiple_of(4) {
             replica.election_min = Nanos::from_millis(600);
         }

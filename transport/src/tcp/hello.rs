@@ -25,7 +25,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// rolling upgrade.
 ///
 /// It does not cover the messages inside the frames. The application sends a new one only when all peers understand it.
-pub const PROTOCOL_VERSION: u16 = 16;
+pub const PROTOCOL_VERSION: u16 = 17;
 /// The size limit of the application's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn a_hello_has_the_released_bytes() {
-        let released = "747269756e650d0a1000010036000000aa8072d107000000000000000100000000000000020000000000000002\
+        let released = "747269756e650d0a11000100360000000c8b82dd07000000000000000100000000000000020000000000000002\
             006d300e003132372e302e302e313a32333830060000006c6973746564";
         let wire = sample().encode(HelloKind::Open(Open::Link(Lane::Bulk)));
         assert_eq!(format!("{:x}", Bytes::copy_from_slice(&wire)), released);

@@ -200,23 +200,28 @@ impl<S: Subject> Pump<S> {
     }
 
     pub fn put(&mut self, id: NodeId, key: u64, value: u64) -> ProposalId {
-        self.next_id += 1;
-        let proposal = ProposalId(self.next_id);
+        let proposal = ProposalId(self.next_id());
         let head = world::put(key, value);
         self.step(id, Input::Propose(vec![Proposal { id: proposal, head, sections: Vec::new() }]));
         proposal
     }
 
     pub fn read(&mut self, id: NodeId) -> ReadId {
-        self.next_id += 1;
-        self.step(id, Input::Read(vec![ReadId(self.next_id)]));
-        ReadId(self.next_id)
+        let read = ReadId(self.next_id());
+        self.step(id, Input::Read(vec![read]));
+        read
     }
 
     pub fn admin(&mut self, id: NodeId, op: AdminOp) -> AdminId {
+        let admin = AdminId(self.next_id());
+        self.step(id, Input::Admin { id: admin, op });
+        admin
+    }
+
+    /// A number that no other request has.
+    pub const fn next_id(&mut self) -> u64 {
         self.next_id += 1;
-        self.step(id, Input::Admin { id: AdminId(self.next_id), op });
-        AdminId(self.next_id)
+        self.next_id
     }
 
     pub fn change(&mut self, id: NodeId, change: ConfigChange) -> AdminId {

@@ -379,7 +379,7 @@ impl Frontend {
         let is_multiplexed = match call {
             Call::Write { ops, .. } => ops.as_slice().iter().any(|op| stores.is_multiplexed(op.store())),
             Call::Read { query, consistency, .. } => {
-                *consistency == Consistency::Linearizable && stores.is_multiplexed(query.store)
+                *consistency != Consistency::Local && stores.is_multiplexed(query.store)
             }
             Call::LeaderRequest { request, .. } => stores.is_multiplexed(request.store),
             _ => false,
@@ -416,8 +416,7 @@ impl Frontend {
         Ok(())
     }
 
-    /// Starts a read. A linearizable one first gets a read index in its pipeline, and any other goes straight to the
-    /// state.
+    /// Starts a read. A local one goes straight to the state, and any other first gets a read index in its pipeline.
     fn read(
         &mut self,
         turn: &mut Turn<'_>,
@@ -425,13 +424,20 @@ impl Frontend {
         read: Read,
         consistency: Consistency,
     ) -> Result<(), RequestError> {
-        if consistency == Consistency::Linearizable {
-            self.check_can_wait()?;
-            self.pipeline(group).reads.push(read);
-        } else {
+        if consistency == Consistency::Local {
             // Index 0 is always applied, so the read is served immediately.
             let read = Read { timeline: Timeline::local(turn.now), ..read };
             turn.push_group(group, ToGroup::Read { index: Index::ZERO, reads: vec![read] });
+            return Ok(());
+        }
+
+        self.check_can_wait()?;
+        let pipeline = self.pipeline(group);
+        // A follower keeps all reads in one batch, because a second request would wait for the response to the first.
+        if consistency == Consistency::Leased && pipeline.role.leads() {
+            pipeline.reads.push_leased(read);
+        } else {
+            pipeline.reads.push(read);
         }
         Ok(())
     }

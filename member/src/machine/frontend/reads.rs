@@ -6,7 +6,8 @@
 //! leader request at a follower ─▶ remote ─ frame, retried ─▶ the leader's batch
 //! ```
 //! A read index is the leader's commit index, confirmed by a quorum after the read arrived. A state that has applied it
-//! includes every write that was acknowledged before. The reads of one turn share one such request.
+//! includes every write that was acknowledged before. The reads of one turn share one such request. At the leader,
+//! those that its lease may confirm share another, so that they do not wait for the round that the rest needs.
 
 use std::collections::BTreeMap;
 
@@ -22,12 +23,14 @@ use crate::machine::queues::{Read, ReadKind, RoleState, ToGroup, ToReplica, Turn
 use crate::random::mix;
 use crate::store::list::StoreList;
 
-/// The reads of one pipeline. Each is in exactly one of `batch`, `confirming`, `failed` and `remote`.
+/// The reads of one pipeline. Each is in exactly one of `batch`, `leased`, `confirming`, `failed` and `remote`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     group: GroupId,
     /// The reads that have arrived in this turn.
     batch: Vec<Read>,
+    /// Like `batch`, for the reads that the lease may confirm.
+    leased: Vec<Read>,
     /// The batches that wait for their read index.
     confirming: BTreeMap<ReadId, Vec<Read>>,
     /// The number of reads in `confirming`.
@@ -51,15 +54,19 @@ impl Reads {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.batch.len() + self.confirming_len + self.failed.len() + self.remote.len()
+        self.batch.len() + self.leased.len() + self.confirming_len + self.failed.len() + self.remote.len()
     }
 
     pub(super) const fn wants_turn(&self) -> bool {
-        !self.batch.is_empty()
+        !self.batch.is_empty() || !self.leased.is_empty()
     }
 
     pub(super) fn push(&mut self, read: Read) {
         self.batch.push(read);
+    }
+
+    pub(super) fn push_leased(&mut self, read: Read) {
+        self.leased.push(read);
     }
 
     /// Queues a request for the leader. If that turns out to be this member, it is served at the next tick.
@@ -70,15 +77,10 @@ impl Reads {
 
     /// Requests the read index of this turn's batch, and sends the leader requests that are due.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>, role: RoleState) {
-        if !self.batch.is_empty() {
-            for read in &mut self.batch {
-                read.timeline = Timeline { sent_at: Some(turn.now), ..Timeline::default() };
-            }
-            self.last_read += 1;
-            self.confirming_len += self.batch.len();
-            self.confirming.insert(ReadId(self.last_read), std::mem::take(&mut self.batch));
-            turn.push_replica(self.group, ToReplica::Read(ReadId(self.last_read)));
-        }
+        let batch = std::mem::take(&mut self.batch);
+        self.confirm(turn, batch, ToReplica::Read);
+        let leased = std::mem::take(&mut self.leased);
+        self.confirm(turn, leased, ToReplica::LeaseRead);
 
         let Some(leader) = role.leader else { return };
         if role.leads() {
@@ -97,6 +99,20 @@ impl Reads {
                 turn.send(leader, self.group, &Forward::LeaderRequest { req: *req, request: request.clone() });
             }
         }
+    }
+
+    /// Requests one read index for all of `reads`, if there are any.
+    fn confirm(&mut self, turn: &mut Turn<'_>, mut reads: Vec<Read>, request: fn(ReadId) -> ToReplica) {
+        if reads.is_empty() {
+            return;
+        }
+        for read in &mut reads {
+            read.timeline = Timeline { sent_at: Some(turn.now), ..Timeline::default() };
+        }
+        self.last_read += 1;
+        self.confirming_len += reads.len();
+        self.confirming.insert(ReadId(self.last_read), reads);
+        turn.push_replica(self.group, request(ReadId(self.last_read)));
     }
 
     pub(super) fn on_read_index(&mut self, turn: &mut Turn<'_>, id: ReadId, outcome: Result<Index, ReadError>) {
@@ -149,7 +165,7 @@ impl Reads {
     /// Removes the selected reads and returns their tickets.
     pub(super) fn remove(&mut self, which: impl Fn(&Read) -> bool) -> Vec<Ticket> {
         let mut tickets = Vec::new();
-        for reads in self.confirming.values_mut().chain([&mut self.batch, &mut self.failed]) {
+        for reads in self.confirming.values_mut().chain([&mut self.batch, &mut self.leased, &mut self.failed]) {
             tickets.extend(reads.extract_if(.., |read| which(read)).map(|read| read.ticket));
         }
         self.confirming_len = self.confirming.values().map(Vec::len).sum();

@@ -368,7 +368,7 @@ impl Replicator {
                 // The last write of a replica that has stopped.
                 ToReplica::Persisted(seq) => self.on_closed_write(turn, group, seq),
                 // The replica may be about to open, and the pipeline retries only after a failure.
-                ToReplica::Read(id) => {
+                ToReplica::Read(id) | ToReplica::LeaseRead(id) => {
                     turn.push_pipeline(group, ToPipeline::ReadReady { id, outcome: Err(ReadError::NoLeader) });
                 }
                 _ => {}
@@ -387,6 +387,7 @@ impl Replicator {
                 slot.proposals.reads.push(id);
                 self.gathered.insert(group);
             }
+            ToReplica::LeaseRead(id) => self.input(turn, group, Input::LeaseRead(id)),
             ToReplica::Applied { upto, stamp_ms } => {
                 slot.proposals.last_stamp_ms = slot.proposals.last_stamp_ms.max(stamp_ms);
                 slot.samples.on_state_changed();

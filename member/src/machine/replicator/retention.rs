@@ -126,7 +126,8 @@ impl Retention {
 
     /// Counts applied entries. At each step, calls `release` with the index up to which each group's entries are too old.
     pub(super) fn on_applied(&mut self, entries: &[Entry], mut release: impl FnMut(GroupId, Index)) {
-        self.applied_bytes += entries.iter().map(|entry| (entry.payload_bytes() + ENTRY_OVERHEAD_BYTES) as u64).sum::<u64>();
+        self.applied_bytes +=
+            entries.iter().map(|entry| (entry.payload_bytes() + ENTRY_OVERHEAD_BYTES) as u64).sum::<u64>();
         if self.applied_bytes < self.step_bytes {
             return;
         }

@@ -15,7 +15,7 @@ use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, Simulation};
-use crate::node::Node;
+use crate::node::{DRIFT_PPM, Node};
 
 impl Simulation {
     pub(super) fn plan_chaos(&mut self) {
@@ -279,7 +279,7 @@ impl Simulation {
             Fault::Drift(id, ppm) => {
                 let n = find(self, id);
                 let now = self.now;
-                self.nodes[n].clock.set_drift(now, ppm);
+                self.nodes[n].clock.set_drift(now, ppm.signum() * DRIFT_PPM);
                 self.plan_timer(n);
             }
             Fault::JumpWall(id, ms) => {

@@ -1,8 +1,7 @@
 //! The planner's results and their cost in copies, and the IDs of replicas.
 
-use super::planner::{Group, Host, HostState, Plan, count_zones};
+use super::planner::{Capacity, Group, Host, HostState, Plan, count_zones};
 use super::*;
-use crate::placement::planner::Capacity;
 
 fn hosts(count: u64, zones: u64) -> Vec<Host> {
     let zone = |n: u64| n.checked_rem(zones).map(|zone| format!("z{zone}"));

@@ -407,8 +407,16 @@ impl Clients {
                 // A read has no effect, so it can be rejected without waiting for an unresponsive leader.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
-            // The attempt may have popped an element, and its receipt will tell. That wait has a time limit of its own.
-            Progress::InLog(sent) if sent.writes && conn.pending.group != FIRST_GROUP => false,
+            // The attempt may have run or popped an element, and its receipt will tell. That wait has a time limit of its
+            // own.
+            Progress::InLog(sent) if sent.writes && conn.pending.group != FIRST_GROUP => {
+                // The client may have timed out and made a later write. If this one has not run yet, it never must.
+                if overdue && !in_doubt && !conn.pending.overdue && !conn.pending.is_blocking() {
+                    conn.pending.overdue = true;
+                    self.group_commit.withdraw(&mut self.router, sent.call);
+                }
+                false
+            }
             Progress::InLog(sent) if must_unblock && sent.writes => return self.close_in_doubt(conn),
             // The log has a time limit of its own.
             Progress::InLog(_) | Progress::AwaitsElement(_) => must_unblock,

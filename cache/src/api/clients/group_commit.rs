@@ -156,18 +156,20 @@ impl GroupCommit {
     /// Cancels a call, unless it is in flight together with others.
     pub(super) fn cancel(&mut self, router: &mut Router, call: u64) {
         self.sent.remove(&call);
-        // A forwarded request may be delayed in its link, and must not run after a client has given up. The other parts are then
-        // sent again.
-        if router.has_outstanding()
-            && let Some((request, _)) =
-                self.sent.iter().find(|(_, sent)| sent.parts.iter().any(|part| part.call == call))
-        {
-            router.withdraw(*request);
-        }
+        self.withdraw(router, call);
         self.waiting.retain_mut(|pending| {
             pending.parts.retain(|part| part.call != call);
             !pending.parts.is_empty()
         });
+    }
+
+    /// Asks the leader not to start the forwarded request of a call. It may be delayed in its link, and must not run after
+    /// a client has given up. The other parts are then sent again.
+    pub(super) fn withdraw(&self, router: &mut Router, call: u64) {
+        if router.has_outstanding() {
+            let shared = self.sent.iter().find(|(_, sent)| sent.parts.iter().any(|part| part.call == call));
+            router.withdraw(shared.map_or(call, |(request, _)| *request));
+        }
     }
 
     /// Divides the result of a request among its calls. A call that gets no result from it is resent alone, if its

@@ -10,7 +10,7 @@
 //!                            └─ no response ──┴─ for too long ─▶ Unknown
 //! ```
 //! After `NotRun`, each connection dispatches its commands again, as after a planned change of leader. So a write follows
-//! its slot, and is dropped if its client has disconnected.
+//! its slot, is dropped if its client has disconnected, and is rejected if it is overdue.
 //!
 //! 1. A receipt's key belongs to one write at a time, and is then reused. A group therefore has as many receipts of this
 //!    member as there were writes in flight, whatever their rate.

@@ -183,6 +183,34 @@ fn a_write_and_a_read_that_a_crashed_leader_has_not_committed_run_at_the_next_on
     assert_eq!([writer, reader].map(|conn| sim.reply(conn)), [":1", "$1 1"]);
 }
 
+/// valkey-glide reports a timeout after 250 ms, and keeps the connection open.
+#[test]
+fn a_write_whose_client_has_timed_out_runs_neither_at_the_next_leader_nor_after_a_delay() {
+    for (leader_crashes, clients) in [(true, 1), (true, 3), (false, 1), (false, 3)] {
+        let sim = &mut start(1);
+        let conns = Vec::from_iter((0..clients).map(|_| connect(sim, 0)));
+        for conn in &conns {
+            sim.call(*conn, "CLIENT SETINFO LIB-NAME GlidePy");
+        }
+        sim.broken_link = Some((0, 2));
+        conns.iter().for_each(|conn| sim.send(*conn, "SET a early"));
+        let sent_at = sim.now;
+        sim.until(|sim| sim.now.since(sent_at) > Nanos::from_millis(250));
+
+        let other = connect(sim, 1);
+        assert_eq!(sim.call(other, "SET a later"), "+OK");
+        if leader_crashes {
+            sim.restart(2);
+        }
+        sim.broken_link = None;
+        for conn in conns {
+            let reply = sim.reply(conn);
+            assert!(reply.starts_with("-LOADING"), "{leader_crashes}, {clients}: {reply}");
+            assert_eq!(sim.call(conn, "GET a"), "$5 later");
+        }
+    }
+}
+
 #[test]
 fn a_pop_that_found_nothing_before_a_crash_gets_a_later_element() {
     let sim = &mut start(1);

@@ -19,6 +19,7 @@ impl Error {
     pub(crate) const TOO_MUCH_WORK: Self = Self::new(
         "LIMIT the request would block the log for too long and was not run; split it, or raise --cache-work-max",
     );
+    pub(crate) const REPLY_TOO_LARGE: Self = Self::new("LIMIT the reply exceeds 512 MiB");
     /// The command does not apply to the type of the key's value.
     pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");

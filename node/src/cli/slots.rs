@@ -272,7 +272,7 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 const SHARDED_RULES: [&str; 4] = [
     "The other databases stay in group 0, and behave as one Redis server. This one gets the rules of Redis Cluster.",
     "A command or script will fail with CROSSSLOT unless its keys share a {tag}. MGET, MSET, DEL, UNLINK and EXISTS\n    \
-     take any keys on the standalone port.",
+     take any keys on the standalone port, but MGET and EXISTS read one snapshot only inside MULTI.",
     "A pipeline will keep its order only within a slot, on both ports.",
     "A transaction across groups or stores will take three log rounds, not one, and lock its keys meanwhile. A key that\n    \
      many of them write, such as a job queue, belongs in another database.",

@@ -174,6 +174,7 @@ fn independent_keys_of_several_groups_need_no_multi_and_another_database_needs_n
     let votes = || runtime().block_on(metric(&cluster.endpoints()[0], "triune_cache_votes_total"));
     let order = "SELECT 1;MULTI;KV.PUT row v;DEL a b c;LPUSH a job;EXEC;SELECT 0";
     assert!(redis.call(order).ends_with(" :0 :1 +OK"));
+    assert_eq!(redis.call("MGET a b c;EXISTS a b c"), "*3 $-1 $-1 $-1 :0");
     assert_eq!(votes(), Some(0.0));
 
     assert_eq!(redis.call("MSET a 1 b 2 c 3 a 4;MGET c none a b"), "+OK *4 $1 3 $-1 $1 4 $1 2");

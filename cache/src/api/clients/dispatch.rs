@@ -177,8 +177,11 @@ impl Clients {
             Ok(group) if flushes_own_database(conn.client.mode, command) => {
                 return self.flush_all(conn, vec![group], args);
             }
-            // `MGET` and its like are divided among the groups, as in a transaction.
-            Err(_) if command.args_per_key().is_some() => return self.commit_across_groups(conn, args),
+            // `MSET` and its like are divided among the groups, as in a transaction.
+            Err(_) if command.args_per_key().is_some() && command.is_write() => {
+                return self.commit_across_groups(conn, args);
+            }
+            Err(_) if command.args_per_key().is_some() => return self.read_across_groups(conn, command, args),
             // A command on all keys, such as `KEYS`, visits each group.
             Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
             // `SCRIPT KILL` must reach the group with the busy script, and `FUNCTION LOAD` group 0.

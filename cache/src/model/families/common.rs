@@ -26,7 +26,7 @@ pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
 /// value many times.
 pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {
     if out.buffer.len() - start > BULK_BYTES_MAX {
-        return Err(Error::new("LIMIT the reply exceeds 512 MiB"));
+        return Err(Error::REPLY_TOO_LARGE);
     }
     out.optional(value);
     Ok(())

@@ -137,15 +137,43 @@ fn writes_to_both_kinds_of_database_share_an_entry_of_group_0() {
 }
 
 #[test]
-fn commands_on_independent_keys_are_divided_outside_multi() {
+fn writes_of_independent_keys_are_a_transaction_outside_multi() {
     let (mut sim, conn, _) = start();
-    for command in ["MGET a b", "MSET a 1 b 2", "DEL a b", "UNLINK a b", "EXISTS a b", "TOUCH a b"] {
+    for command in ["MSET a 1 b 2", "DEL a b", "UNLINK a b"] {
         // The simulated application replies with the name of the command.
         assert!(command.starts_with(&sim.call(conn, command)[1..]), "{command}");
         assert_eq!(sim.commits.pop().unwrap().commands[0].0, 8);
     }
-    assert_eq!(sim.call(conn, "MGET a {a}2"), "*2 $1 8 $-1");
+    assert_eq!(sim.call(conn, "DEL a {a}2"), ":1");
     assert!(sim.commits.is_empty());
+}
+
+#[test]
+fn reads_of_independent_keys_need_no_lock_and_no_entry_outside_multi() {
+    let (mut sim, conn, _) = start();
+    sim.call(conn, "SET a \"1\\r\\n$2\";SET {a}empty \"\";SET b 22;SET c 333;RPUSH {c}list x");
+    let entries = sim.write_count();
+    let read = "MGET c a {b}none {a}empty b {c}list a";
+    assert_eq!(sim.call(conn, read), "*7 $3 333 $5 1 $2 $-1 $0  $2 22 $-1 $5 1 $2");
+    assert_eq!(sim.call(conn, &format!("HELLO 3;{read}")), "*7 $3 333 $5 1 $2 _ $0  $2 22 _ $5 1 $2");
+    assert_eq!(sim.call(conn, "EXISTS a b {b}none a {c}list"), ":4");
+    assert_eq!(sim.call(conn, "TOUCH a b {b}none"), ":2");
+    assert_eq!((sim.commits.len(), sim.write_count()), (0, entries));
+
+    assert_eq!(sim.call(conn, "MULTI;MGET a b;EXEC"), "*1 +MGET");
+    assert_eq!(sim.commits.len(), 1);
+}
+
+#[test]
+fn a_read_of_several_groups_has_every_value_at_any_moment_of_a_move() {
+    let (mut sim, conn, _) = start();
+    sim.call(conn, "SET a 1;SET b 2;SET c 3");
+    for (slots, group) in [(10922..=16383, 0), (0..=5460, 2), (5461..=10921, 2), (0..=16383, 1), (0..=5460, 0)] {
+        sim.assign(slots, group);
+        while !sim.is_settled() {
+            assert_eq!(sim.call(conn, "MGET c a b"), "*3 $1 3 $1 1 $1 2");
+        }
+    }
 }
 
 #[test]

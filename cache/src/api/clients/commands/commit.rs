@@ -21,7 +21,7 @@ use crate::store::txn::Watched;
 use crate::{Batch, Command, Protocol, encode_request};
 
 impl Clients {
-    /// Runs a command outside `MULTI` whose keys are in several groups, and which can be divided among them.
+    /// Runs a write outside `MULTI` whose keys are in several groups, and which can be divided among them.
     pub(crate) fn commit_across_groups(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         // One group may have run the command before its slots moved. The application would run it again.
         if conn.pending.in_doubt {

@@ -5,6 +5,10 @@
 //!
 //! They visit the groups sequentially. A group responds only if it has exactly the slots that this member expects, and
 //! the command restarts if the slot map changes. Each slot therefore counts once.
+//!
+//! `MGET`, `EXISTS` and `TOUCH` outside a transaction visit the groups of their keys in the same way.
+
+use std::collections::BTreeMap;
 
 use triune_transport::GroupId;
 
@@ -14,7 +18,9 @@ use crate::api::clients::progress::Stop;
 use crate::api::clients::route::{CROSS_SLOT, Route, as_flushdb};
 use crate::messages::{FIRST_GROUP, Mode, Reply};
 use crate::model::command::SlotQuery;
+use crate::model::error::Error;
 use crate::model::hash::Rng;
+use crate::model::resp::BULK_BYTES_MAX;
 use crate::{Batch, Command, encode_request};
 
 impl Clients {
@@ -52,6 +58,50 @@ impl Clients {
                 out.optional(keys.get(Rng(self.router.sequence).below(keys.len().max(1))).copied());
             }
             _ => out.ok(),
+        }
+        Ok(())
+    }
+
+    /// `MGET`, `EXISTS` or `TOUCH` with keys of several groups: one read in each, as a cluster client would make.
+    ///
+    /// The reads are not one snapshot. A transaction would be, but it locks its keys for three rounds through the logs,
+    /// so all clients that read one popular key would take turns.
+    pub(crate) fn read_across_groups(
+        &mut self,
+        conn: &mut Connection,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> Result<(), Stop> {
+        let groups = Vec::from_iter(command.keys(args).map(|key| self.router.group_of(conn.db, key)));
+        let mut requests = BTreeMap::new();
+        for (group, key) in groups.iter().zip(command.keys(args)) {
+            requests.entry(*group).or_insert_with(|| vec![command.name.as_bytes()]).push(key);
+        }
+
+        conn.pending.gathered.generation = Some(self.router.layout.generation());
+        let replies = self.call_each(conn, Route::Log, requests.keys().copied(), |clients, conn| {
+            // Each group applies this limit only to its own reply.
+            let gathered_bytes: usize = conn.pending.gathered.replies.iter().map(|(.., reply)| reply.bytes.len()).sum();
+            if gathered_bytes > BULK_BYTES_MAX {
+                return Err(Error::REPLY_TOO_LARGE.into());
+            }
+            let args = requests.get(&conn.pending.group).expect("only these groups are called");
+            let mut commands = Vec::new();
+            encode_request(args, &mut commands);
+            let is_logged = clients.would_overtake_waiter(conn.db, command, args);
+            successful(clients.call_batch(conn, conn.batch(commands), is_logged)?)
+        })?;
+
+        let parts = replies.iter().map(|reply| split_header(&reply.bytes));
+        let mut out = conn.reply();
+        if command.name == "mget" {
+            let mut values = BTreeMap::from_iter(requests.into_keys().zip(parts.map(|(_, values)| values)));
+            out.array(groups.len());
+            for group in groups {
+                out.raw(take_value(values.entry(group).or_default()));
+            }
+        } else {
+            out.count(parts.filter_map(|(count, _)| count).sum::<u64>() as usize);
         }
         Ok(())
     }
@@ -132,12 +182,24 @@ impl Clients {
             // This group has run the write. If a later group is unavailable, an error would wrongly say that nothing
             // has happened. The flag makes the command wait longer, and then close the connection.
             conn.pending.in_doubt |= writes;
-            match &*reply.bytes {
-                [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
-                _ => Ok(reply),
-            }
+            successful(reply)
         })
     }
+}
+
+/// Returns the reply to one command, unless that is an error.
+fn successful(reply: Reply) -> Result<Reply, Stop> {
+    match &*reply.bytes {
+        [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
+        _ => Ok(reply),
+    }
+}
+
+/// Removes the first of some encoded bulk strings and nulls, and returns it.
+fn take_value<'a>(values: &mut &'a [u8]) -> &'a [u8] {
+    let (length, rest) = split_header(values);
+    let body_bytes = length.map_or(0, |length| length as usize + b"\r\n".len());
+    values.split_off(..values.len() - rest.len() + body_bytes).unwrap_or_default()
 }
 
 /// Returns the number in a reply's first line, and what follows that line.

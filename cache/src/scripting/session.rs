@@ -213,11 +213,8 @@ impl<'a> Session<'a> {
             script.reports_other_slots = false;
             self.reporter.report.cross_slot_scripts += 1;
         }
-        if self.mode == Mode::Cluster && command.name == "select" {
-            return Err(Error::new("ERR SELECT is not allowed in cluster mode"));
-        }
-        if self.mode == Mode::Cluster && command.name == "flushall" {
-            return Err(Error::new("ERR FLUSHALL is not allowed from scripts in cluster mode, use FLUSHDB"));
+        if self.mode == Mode::Cluster {
+            require_own_database(command, args)?;
         }
         if command.stream_read(args).is_some() && command.may_block(args) {
             return Err(format!("ERR {} command is not allowed with BLOCK option from scripts", command.name).into());
@@ -255,7 +252,12 @@ impl Host for Session<'_> {
         }
         let began = self.host.read().now;
         self.origin = CallOrigin::Script;
-        self.execute(command, args, out);
+        match self.mode {
+            // The script has selected database 0, which is the one that it is in.
+            Mode::Cluster if command.name == "select" => out.ok(),
+            Mode::Cluster => self.execute(command, command.without_database_0(args).as_deref().unwrap_or(args), out),
+            Mode::Standalone => self.execute(command, args, out),
+        }
         self.origin = CallOrigin::Direct;
         self.reporter.count(command.name, out.buffer, Some(self.host.read().now.since(began)));
         if self.workspace.failure().is_some() {
@@ -281,6 +283,16 @@ impl Host for Session<'_> {
     fn control(&self) -> Arc<Control> {
         Arc::clone(self.control)
     }
+}
+
+/// Fails if a script on the cluster port would reach another database.
+fn require_own_database(command: &Command, args: &[&[u8]]) -> Result {
+    let checked = match (command.name, args) {
+        ("select", [_, index]) => Mode::Cluster.database(index).map(drop),
+        ("flushall", _) => Err("ERR FLUSHALL is not allowed from scripts in cluster mode, use FLUSHDB"),
+        _ => command.require_one_database(args),
+    };
+    checked.map_err(Error::new)
 }
 
 const ROUND_BYTES: usize = 1 << 20;

@@ -156,7 +156,8 @@ fn the_first_spread_names_the_database_of_the_cluster_port_and_a_member_with_ano
     cluster.reset_env(0);
     cluster.launch(0);
     assert_eq!(call(&cluster, 0, "SELECT 8;MGET a b"), "+OK *2 $1 8 $1 8");
-    assert_eq!(Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a"), "$1 8");
+    let replies = Redis::connect(&cluster.redis_cluster_addrs()[0]).call("GET a;MULTI;SELECT 0;GET a;EXEC");
+    assert_eq!(replies, "$1 8 +OK +QUEUED +QUEUED *2 +OK $1 8");
     until("the setting is reported", || has_problem(&cluster).then_some(()));
 
     // After a gather, the other database can be sharded.

@@ -20,7 +20,7 @@ use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, SentPipeline, Stage, Stop};
 use super::reordering::is_reorderable;
-use super::route::{Route, flushes_own_database, has_effect, is_redirected, locate, slot_of};
+use super::route::{Route, as_own_copy, flushes_own_database, has_effect, is_redirected, locate, slot_of};
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES};
 use crate::model::partition::SlotMap;
@@ -171,6 +171,8 @@ impl Clients {
         if route == Route::Here {
             return self.run_here(conn, command, args);
         }
+        let own_copy = as_own_copy(conn.client.mode, command, args);
+        let args = own_copy.as_deref().unwrap_or(args);
         let group = match locate(&self.router.layout.map, conn.db, command, args) {
             // A commit that has begun keeps its path, even if its keys have since moved into one group.
             _ if conn.pending.is_commit() => return self.commit_alone(conn, args),
@@ -188,7 +190,7 @@ impl Clients {
             result => self.scripting_group(command).unwrap_or(result?),
         };
         conn.pending.group = group;
-        self.send_pipeline(conn, route, PipelineHead { command, args, size }, input)
+        self.send_pipeline(conn, route, PipelineHead { command, args, size, is_rewritten: own_copy.is_some() }, input)
     }
 
     /// Sends the command to its leader or its log, together with the following ones that have the same destination.
@@ -199,9 +201,9 @@ impl Clients {
         head: PipelineHead<'_>,
         input: &[u8],
     ) -> Result<(), Stop> {
-        let PipelineHead { command, args, size } = head;
+        let PipelineHead { command, args, size, is_rewritten } = head;
         let mut pipeline = Pipeline::default();
-        pipeline.push(command, args, input.split_at(size).0);
+        pipeline.push(command, args, if is_rewritten { &[] } else { input.split_at(size).0 });
         let mut ranges = Vec::from_iter(iter::once(0..size));
         if command.may_block(args) {
             conn.pending.blocking.get_or_insert_default();
@@ -299,7 +301,8 @@ impl Clients {
         // A command that withholds its output has run, and only waits for the leaders. It must not be redirected now.
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
             // Other members redirect their clients here, so a wrong setting must not select another database.
-            conn.db = self.router.layout.sharded_database().unwrap_or(conn.db);
+            conn.initial_db = self.router.cluster_database();
+            conn.db = conn.initial_db;
             let slot = slot_of(command, args)?.filter(|_| is_redirected(command));
             self.redirect(conn, slot, command.is_write())?;
         }
@@ -360,6 +363,8 @@ struct PipelineHead<'a> {
     args: &'a [&'a [u8]],
     /// Its size in the connection's input.
     size: usize,
+    /// Whether `args` differ from those in the input.
+    is_rewritten: bool,
 }
 
 /// Commands that travel in one batch.
@@ -397,7 +402,7 @@ impl Pipeline {
         self.len() - self.writes
     }
 
-    /// Adds a command, which has the bytes `input` in the connection's input.
+    /// Adds a command, which has the bytes `input` in the connection's input. They are empty if it was rewritten.
     pub(super) fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
         // The log has no inline commands.
         if input.starts_with(b"*") {
@@ -488,6 +493,7 @@ pub(super) fn batchable(conn: &Connection, route: Route, args: &[&[u8]]) -> Opti
         Route::of(command, conn.client.mode) == route
             && !command.may_block(args)
             && !flushes_own_database(conn.client.mode, command)
+            && as_own_copy(conn.client.mode, command, args).is_none()
             && conn.may_run(command, args)
             && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
     })

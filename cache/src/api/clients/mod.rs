@@ -155,7 +155,7 @@ impl Clients {
         self.counters.connections += 1;
         let id = ConnectionId(self.router.client_id_base() + self.counters.connections);
         let login = Login::initial(&self.users, &client);
-        let db = if client.mode == Mode::Cluster { self.router.settings.cluster_database } else { 0 };
+        let db = if client.mode == Mode::Cluster { self.router.cluster_database() } else { 0 };
         self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, db, self.router.time.now))));
         id
     }

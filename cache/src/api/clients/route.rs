@@ -56,6 +56,11 @@ pub(super) fn as_flushdb<'a>(args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     std::iter::once(&b"flushdb"[..]).chain(args.iter().copied().skip(1)).collect()
 }
 
+/// Returns the request that replaces a `COPY … DB 0` on the cluster port, whose database can have any number.
+pub(super) fn as_own_copy<'a>(mode: Mode, command: &Command, args: &[&'a [u8]]) -> Option<Vec<&'a [u8]>> {
+    if mode == Mode::Cluster { command.without_database_0(args) } else { None }
+}
+
 /// The group in which a command runs while `db` is selected. Fails if it needs several.
 #[inline]
 pub(super) fn locate(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
@@ -92,22 +97,8 @@ pub(super) fn group_of_keys(
 
 /// The slot of all the command's keys, or `None` if it has no keys.
 pub(super) fn slot_of(command: &Command, args: &[&[u8]]) -> Result<Option<u16>, &'static str> {
-    require_one_database(command, args)?;
+    command.require_one_database(args)?;
     common(command.keys(args).map(slot))
-}
-
-/// Fails if the command reaches a second database, which the cluster port does not expose.
-pub(super) fn require_one_database(command: &Command, args: &[&[u8]]) -> Result<(), &'static str> {
-    match (command.name, args) {
-        ("move", _) => Err("ERR MOVE is not allowed in cluster mode"),
-        ("swapdb", _) => Err("ERR SWAPDB is not allowed in cluster mode"),
-        ("copy", [_, _, _, options @ ..])
-            if options.iter().any(|option| parse_int(option).is_some_and(|db| db != 0)) =>
-        {
-            Err("ERR Copying to another database is not allowed in cluster mode")
-        }
-        _ => Ok(()),
-    }
 }
 
 /// The one slot or group that all keys have, or `None` if there are no keys.

@@ -55,6 +55,11 @@ impl Router {
         self.remote_leader(self.layout.map.group_of(0)).filter(|_| is_replica)
     }
 
+    /// The database of the cluster port. Once one is sharded, it overrides this member's setting.
+    pub(crate) fn cluster_database(&self) -> u8 {
+        self.layout.sharded_database().unwrap_or(self.settings.cluster_database)
+    }
+
     /// The groups that a command without keys, such as `DBSIZE`, covers. On the standalone port these are all groups. A
     /// cluster client sends such a command to each master, so there they are the groups of this member or of its
     /// master.

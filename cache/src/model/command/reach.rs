@@ -33,6 +33,37 @@ impl Command {
             _ => db == other && self.reaches_any_key(args),
         }
     }
+
+    /// Fails if the request reaches a second database, which the cluster port does not expose.
+    pub(crate) fn require_one_database(&self, args: &[&[u8]]) -> Result<(), &'static str> {
+        match (self.name, args) {
+            ("move", _) => Err("ERR MOVE is not allowed in cluster mode"),
+            ("swapdb", _) => Err("ERR SWAPDB is not allowed in cluster mode"),
+            ("copy", [_, _, _, options @ ..])
+                if options.iter().any(|option| parse_int(option).is_some_and(|db| db != 0)) =>
+            {
+                Err("ERR Copying to another database is not allowed in cluster mode")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a `COPY` without its options `DB 0`, or `None` if the request has none. On the cluster port, that number
+    /// means the selected database.
+    pub(crate) fn without_database_0<'a>(&self, args: &[&'a [u8]]) -> Option<Vec<&'a [u8]>> {
+        let ("copy", [name, from, to, options @ ..]) = (self.name, args) else { return None };
+        let mut kept = vec![*name, *from, *to];
+        let mut rest = options;
+        while let Some(first) = rest.first() {
+            let words = if first.eq_ignore_ascii_case(b"db") { rest.len().min(2) } else { 1 };
+            let (option, later) = rest.split_at(words);
+            if !matches!(option, [_, db] if database(db) == Some(0)) {
+                kept.extend(option);
+            }
+            rest = later;
+        }
+        (kept.len() < args.len()).then_some(kept)
+    }
 }
 
 /// Iterates over the valid arguments of `SWAPDB`.

@@ -120,6 +120,51 @@ fn flushall_on_the_cluster_port_spares_the_other_databases_after_a_gather() {
     }
 }
 
+/// Before a spread, one group has all databases, and nothing but the port keeps them apart.
+fn start_unspread() -> (Simulation, Conn, Conn) {
+    let mut sim = Simulation::start(1, Settings { cluster_database: 8, ..Settings::default() });
+    let [cluster, other] = [Mode::Cluster, Mode::Standalone].map(|mode| sim.connect(0, mode));
+    assert_eq!(sim.call(cluster, "SET {a}x own"), "+OK");
+    assert_eq!(sim.call(other, "SET {a}y other"), "+OK");
+    (sim, cluster, other)
+}
+
+#[test]
+fn database_0_on_the_cluster_port_is_the_one_that_it_serves() {
+    let (mut sim, cluster, other) = start_unspread();
+    let copy = "COPY {a}x {a}y DB 0 REPLACE";
+    for commands in [
+        copy.to_owned(),
+        "*5\r\n$4\r\nCOPY\r\n$4\r\n{a}x\r\n$4\r\n{a}y\r\n$2\r\ndb\r\n$1\r\n0".to_owned(),
+        format!("GET {{a}}x\r\n{copy}"),
+        format!("MULTI;SELECT 0;{copy};EXEC"),
+        format!("MULTI\r\n{copy}\r\nEXEC\r\nGET {{a}}x"),
+        format!("TXN.EXEC 6 {copy}"),
+        #[cfg(feature = "lua")]
+        "EVAL \"redis.call('select', 0) redis.call('copy', KEYS[1], KEYS[2], 'db', 0, 'replace')\" 2 {a}x {a}y"
+            .to_owned(),
+    ] {
+        let conn = sim.connect(0, Mode::Cluster);
+        sim.call(conn, &commands);
+        sim.until(|sim| sim.call(cluster, "GETDEL {a}y") == "$3 own" || sim.call(other, "GET {a}y") == "$3 own");
+        assert_eq!(sim.call(other, "GET {a}y"), "$5 other", "{commands}");
+    }
+    assert!(sim.call(cluster, "COPY {a}x {a}y DB DB 0 0").starts_with("-ERR value is not an integer"));
+    assert_eq!(sim.call(cluster, "TXN.EXEC 1 FLUSHALL"), "*1 +OK");
+    assert_eq!([cluster, other].map(|conn| sim.call(conn, "DBSIZE")), [":0", ":1"]);
+}
+
+#[test]
+#[cfg(feature = "lua")]
+fn a_script_on_the_cluster_port_reaches_no_other_database() {
+    let (mut sim, cluster, other) = start_unspread();
+    for call in ["'select', 1", "'swapdb', 0, 1", "'move', KEYS[1], 0", "'copy', KEYS[1], KEYS[1], 'db', 1"] {
+        let reply = sim.call(cluster, &format!("EVAL \"return redis.call({call})\" 1 {{a}}x"));
+        assert!(reply.contains("is not allowed in cluster mode"), "{call}: {reply}");
+    }
+    assert_eq!([cluster, other].map(|conn| sim.call(conn, "DBSIZE")), [":1", ":1"]);
+}
+
 #[test]
 fn writes_to_both_kinds_of_database_share_an_entry_of_group_0() {
     let (mut sim, ..) = start();

@@ -23,8 +23,7 @@ use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{
-    CROSS_SLOT, Route, as_flushdb, common, flushes_own_database, group_of_keys, has_effect, is_redirected,
-    require_one_database,
+    CROSS_SLOT, Route, as_flushdb, as_own_copy, common, flushes_own_database, group_of_keys, has_effect, is_redirected,
 };
 use crate::messages::{DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
@@ -96,18 +95,20 @@ impl Connection {
         if is_never_queued(command) {
             return false;
         }
-        if flushes_own_database(self.client.mode, command) {
-            multi.push(Command::find_row(b"flushdb").expect("it is a command"), &as_flushdb(args));
-        } else {
-            multi.push(command, args);
-        }
+        multi.push(self.client.mode, command, args);
         self.reply().simple("QUEUED");
         true
     }
 }
 
 impl Multi {
-    fn push(&mut self, command: &'static Command, args: &[&[u8]]) {
+    /// Queues a command. On the cluster port, it is confined to the database of that port.
+    fn push(&mut self, mode: Mode, command: &'static Command, args: &[&[u8]]) {
+        if flushes_own_database(mode, command) {
+            return self.push(mode, Command::find_row(b"flushdb").expect("it is a command"), &as_flushdb(args));
+        }
+        let own_copy = as_own_copy(mode, command, args);
+        let args = own_copy.as_deref().unwrap_or(args);
         self.bytes += args.iter().map(|arg| arg.len() + size_of::<Bytes>()).sum::<usize>();
         self.commands.push((command, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
     }
@@ -196,13 +197,13 @@ impl Clients {
             return Err(format!("ERR '{}' is not allowed inside TXN.EXEC", command.name).into());
         }
         if conn.client.mode == Mode::Cluster {
-            require_one_database(command, args)?;
+            command.require_one_database(args)?;
         }
         // A transaction cannot be rejected once a part of it has run.
         if !conn.pending.has_run() {
             self.require_allowed(conn, command, args)?;
         }
-        conn.multi.get_or_insert_default().push(command, args);
+        conn.multi.get_or_insert_default().push(conn.client.mode, command, args);
         Ok(())
     }
 

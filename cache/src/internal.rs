@@ -8,7 +8,7 @@ use triune_member::codec::Codec;
 pub use crate::model::command::{Command, Flags};
 pub use crate::model::error::Error as CommandError;
 pub use crate::model::keyspace::{ChangedKeys, DatabaseStats, KeyUses, MarkLimits, Stats, Watch};
-pub use crate::model::publication::Publication;
+pub use crate::model::publication::{Publication, PublicationKind};
 pub use crate::model::resp::{Protocol, Splices, Writer, encode_request};
 pub use crate::store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Receipt, Replies, Section};
 use crate::{Cache, Client, Error};

@@ -36,7 +36,7 @@ pub(crate) use self::wire::{
     Action, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job, Reply, Status, ToClients, ToLeader,
     for_each_command,
 };
-pub(crate) use crate::model::publication::Publication;
+pub(crate) use crate::model::publication::{Publication, PublicationKind};
 pub(crate) use crate::store::txn::TxnId;
 
 /// Group 0. It handles users, cross-store transactions, and commands without keys.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
+use super::PublicationKind;
 use crate::model::keyspace;
 use crate::{EventClasses, Publication, Writer, glob_match};
 
@@ -108,19 +109,26 @@ pub(crate) fn describe_topics<T>(
 pub(crate) fn publications(
     notifications: Vec<keyspace::Notification>,
     wanted: EventClasses,
-) -> impl Iterator<Item = Publication> {
-    notifications.into_iter().filter(move |notification| wanted.has(notification.event.0)).flat_map(
-        move |notification| {
-            let db = notification.db;
-            let key = notification.key;
-            let event = Bytes::from(notification.event.1);
-            let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
-            channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(
-                move |(_, kind, suffix, payload)| {
-                    let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();
-                    Publication { sharded: false, channel, payload, is_key_event: true }
-                },
-            )
-        },
-    )
+    cluster_database: u8,
+) -> Vec<Publication> {
+    let mut publications = Vec::new();
+    for keyspace::Notification { event: (class, event), db, key } in notifications {
+        if !wanted.has(class) {
+            continue;
+        }
+        let numbers: &[_] = match db {
+            _ if db != cluster_database => &[(db, PublicationKind::StandaloneEvent)],
+            0 => &[(0, PublicationKind::Event)],
+            _ => &[(db, PublicationKind::StandaloneEvent), (0, PublicationKind::ClusterEvent)],
+        };
+        let event = Bytes::from(event);
+        let channels = [('K', "keyspace", &key, &event), ('E', "keyevent", &event, &key)];
+        for (_, prefix, suffix, payload) in channels.into_iter().filter(|(letter, ..)| wanted.has(*letter)) {
+            for &(number, kind) in numbers {
+                let channel = [format!("__{prefix}@{number}__:").as_bytes(), suffix].concat().into();
+                publications.push(Publication { sharded: false, channel, payload: payload.clone(), kind: kind.into() });
+            }
+        }
+    }
+    publications
 }

@@ -21,8 +21,8 @@ use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
 use crate::leader::local::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
-    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Mode, Publication, ToLeader,
-    Topic, matching, publications,
+    Action, Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Job, Kind, Mode, Publication,
+    PublicationKind, ToLeader, Topic, matching, publications,
 };
 use crate::model::keyspace;
 use crate::{EventClasses, Writer};
@@ -101,12 +101,20 @@ impl Clients {
         let topics = matching(&self.subscribers, publication);
         let audience: Vec<_> =
             topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();
-        // A cluster client subscribes to the events at every master, and must get each from only one.
-        let skips_cluster_port =
-            publication.is_key_event && !audience.is_empty() && !self.router.reports_events_of(group);
+        if audience.is_empty() {
+            return;
+        }
+        let is_for_standalone_port = publication.kind() != PublicationKind::ClusterEvent;
+        let is_for_cluster_port = match publication.kind() {
+            PublicationKind::Message => true,
+            PublicationKind::StandaloneEvent => false,
+            // A cluster client subscribes to the events at every master, and must get each from only one.
+            PublicationKind::Event | PublicationKind::ClusterEvent => self.router.reports_events_of(group),
+        };
         for (topic, ids) in audience {
             for id in ids {
-                if !(skips_cluster_port && self.is_on_cluster_port(id)) {
+                let is_wanted = if self.is_on_cluster_port(id) { is_for_cluster_port } else { is_for_standalone_port };
+                if is_wanted {
                     self.push_to(id, |conn| write_message(conn, &topic, publication));
                 }
             }
@@ -141,7 +149,9 @@ impl Clients {
         if self.subscribers.is_empty() {
             return;
         }
-        for publication in publications(notifications, self.router.settings.keyspace_events) {
+        for publication in
+            publications(notifications, self.router.settings.keyspace_events, self.router.cluster_database())
+        {
             self.deliver(FIRST_GROUP, &publication);
         }
     }

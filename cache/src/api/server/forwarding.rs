@@ -76,7 +76,8 @@ impl Server {
             self.clients.on_durable_changes(keys);
         } else {
             let events = self.clients.router.settings.keyspace_events;
-            self.clients.router.with_leader(group, |leader, _| leader.on_durable_changes(keys, events));
+            let database = self.clients.router.cluster_database();
+            self.clients.router.with_leader(group, |leader, _| leader.on_durable_changes(keys, events, database));
         }
     }
 

@@ -136,11 +136,11 @@ impl Leader {
     }
 
     /// Passes the changes of an entry on to subscribers and tracking clients, also to those of this member.
-    pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys, events: EventClasses) {
+    pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys, events: EventClasses, cluster_database: u8) {
         // The previous leader has sent the notifications of its term, and the next one may send those after the end. If
         // one is missing, the counts of changes in their boundaries differ.
         if self.begun && !self.publishing.has_ended {
-            for publication in publications(mem::take(&mut keys.notifications), events) {
+            for publication in publications(mem::take(&mut keys.notifications), events, cluster_database) {
                 self.publish_committed(publication);
             }
         }

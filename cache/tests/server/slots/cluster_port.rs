@@ -64,6 +64,22 @@ fn every_member_reports_all_events_while_one_leads_all_slots() {
 }
 
 #[test]
+fn the_cluster_port_reports_only_the_events_of_its_database_and_as_those_of_database_0() {
+    let mut sim = Simulation::new(1, Settings { cluster_database: 8, ..Settings::default() });
+    let conn = sim.connect(0, Mode::Standalone);
+    let ports = [(0, Mode::Cluster), (2, Mode::Cluster), (2, Mode::Standalone)];
+    let of_0 = ports.map(|(member, mode)| subscribe_to_events(&mut sim, member, mode));
+    let of_8 = ports.map(|(member, mode)| {
+        let conn = sim.connect(member, mode);
+        sim.call(conn, "SUBSCRIBE __keyevent@8__:set");
+        conn
+    });
+    sim.call(conn, "SET x 1;SELECT 8;SET a 1;SET b 2");
+    assert_eq!(events(&mut sim, of_0), ["b", "a", "x"]);
+    assert_eq!(events(&mut sim, of_8), ["", "", "ab"]);
+}
+
+#[test]
 fn any_member_accepts_a_subscription_to_a_shard_channel() {
     let (mut sim, publisher) = start();
     let conn = sim.connect(0, Mode::Cluster);

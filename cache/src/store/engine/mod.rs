@@ -460,6 +460,7 @@ impl LocalWork for CacheStore {
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.budget = self.turn_budget;
         self.background.turn(cx, &mut self.durable);
+        self.prepared.expire_results(cx.now);
         if cx.now > self.peak_forgotten_at {
             self.peak_work = 0;
         }
@@ -487,8 +488,11 @@ impl LocalWork for CacheStore {
 
     fn next_turn(&self) -> Option<Nanos> {
         let has_work = !self.reads.is_empty() && !self.durable.is_lent() || self.can_lend();
-        // `Nanos::ZERO` means immediately.
-        if has_work { Some(Nanos::ZERO) } else { self.evictor.next_report(&self.durable) }
+        if has_work {
+            // `Nanos::ZERO` means immediately.
+            return Some(Nanos::ZERO);
+        }
+        [self.evictor.next_report(&self.durable), self.prepared.next_expiry()].into_iter().flatten().min()
     }
 }
 
@@ -617,7 +621,7 @@ impl CacheStore {
                 }
                 let results = commit.finish();
                 if let Some(committed) = self.keeps_results.take() {
-                    self.prepared.keep_results(committed, &results);
+                    self.prepared.keep_results(cx.now, committed, &results);
                 }
                 Some(CacheReply::Txn(results))
             }

@@ -19,6 +19,7 @@ use prost::Message;
 use triune_member::api::RequestError;
 use triune_member::store::{Rng, StateError};
 use triune_storage::{StoreBatch, StoreView, Table};
+use triune_transport::Nanos;
 use triune_txn::global::{self, PreparedTxn, RetryReason};
 
 use super::messages::Report;
@@ -46,8 +47,16 @@ pub(super) struct PreparedLocks {
 /// The results of recent commits, oldest first. They are not in the rows.
 #[derive(Debug, Default)]
 struct KeptResults {
-    commits: VecDeque<(Committed, Vec<StepResult>)>,
+    commits: VecDeque<KeptCommit>,
     bytes: usize,
+}
+
+#[derive(Debug)]
+struct KeptCommit {
+    id: u64,
+    results: Vec<StepResult>,
+    /// In this member's time, because the time of an idle log stands still.
+    expires_at: Nanos,
 }
 
 /// A row of [`TABLE`], under the transaction's ID. The row with the empty key has the last serial.
@@ -65,7 +74,6 @@ pub(super) struct Prepared {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Committed {
     pub(super) id: u64,
-    pub(super) voted_at_ms: u64,
     pub(super) is_from_coordinator: bool,
 }
 
@@ -124,10 +132,6 @@ impl PreparedLocks {
         self.last_serial += 1;
         self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms });
         self.changed.insert(id);
-
-        // Drop results that no coordinator will request any more.
-        self.recovered.expire(now_ms);
-        self.answered.expire(now_ms);
         self.last_serial
     }
 
@@ -143,18 +147,29 @@ impl PreparedLocks {
 
     /// Keeps results for their coordinator, in place of the oldest ones. A coordinator that misses them reports that it does
     /// not know the outcome.
-    pub(super) fn keep_results(&mut self, committed: Committed, results: &[StepResult]) {
+    pub(super) fn keep_results(&mut self, now: Nanos, committed: Committed, results: &[StepResult]) {
+        let commit = KeptCommit { id: committed.id, results: results.to_vec(), expires_at: now.after(RESULT_TIME_MAX) };
         if committed.is_from_coordinator {
-            self.answered.push(committed, results, ANSWERED_BYTES_MAX);
+            self.answered.push(commit, ANSWERED_BYTES_MAX);
         } else {
-            self.recovered.push(committed, results, BYTES_MAX);
+            self.recovered.push(commit, BYTES_MAX);
         }
+    }
+
+    /// Drops the results that no coordinator will request any more.
+    pub(super) fn expire_results(&mut self, now: Nanos) {
+        self.recovered.expire(now);
+        self.answered.expire(now);
+    }
+
+    pub(super) fn next_expiry(&self) -> Option<Nanos> {
+        [&self.recovered, &self.answered].into_iter().filter_map(KeptResults::next_expiry).min()
     }
 
     /// O(commits).
     pub(super) fn results_of(&self, id: u64) -> Option<Vec<StepResult>> {
         let mut commits = self.answered.commits.iter().chain(&self.recovered.commits);
-        commits.rfind(|(committed, _)| committed.id == id).map(|(_, results)| results.clone())
+        commits.rfind(|commit| commit.id == id).map(|commit| commit.results.clone())
     }
 
     pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
@@ -208,26 +223,30 @@ impl PreparedLocks {
 
 impl KeptResults {
     /// `bytes_max` limits the memory apart from the new results.
-    fn push(&mut self, committed: Committed, results: &[StepResult], bytes_max: usize) {
+    fn push(&mut self, commit: KeptCommit, bytes_max: usize) {
         while self.commits.len() >= TRANSACTIONS_MAX || self.bytes > bytes_max {
             self.drop_oldest();
         }
-        let bytes = bytes_of(results);
+        let bytes = bytes_of(&commit.results);
         if bytes <= BYTES_MAX {
             self.bytes += bytes;
-            self.commits.push_back((committed, results.to_vec()));
+            self.commits.push_back(commit);
         }
     }
 
-    fn expire(&mut self, now_ms: u64) {
-        while self.commits.front().is_some_and(|(first, _)| now_ms.saturating_sub(first.voted_at_ms) >= RESULT_MS_MAX) {
+    fn next_expiry(&self) -> Option<Nanos> {
+        self.commits.front().map(|oldest| oldest.expires_at)
+    }
+
+    fn expire(&mut self, now: Nanos) {
+        while self.next_expiry().is_some_and(|at| at <= now) {
             self.drop_oldest();
         }
     }
 
     fn drop_oldest(&mut self) {
-        if let Some((_, results)) = self.commits.pop_front() {
-            self.bytes -= bytes_of(&results);
+        if let Some(oldest) = self.commits.pop_front() {
+            self.bytes -= bytes_of(&oldest.results);
         }
     }
 }
@@ -247,6 +266,6 @@ pub(super) const TABLE: Table = Table(9);
 const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
 /// How long results wait for their coordinator. It is longer than a coordinator retries its commit.
-const RESULT_MS_MAX: u64 = 30_000;
+const RESULT_TIME_MAX: Nanos = Nanos::from_secs(30);
 /// The memory of [`PreparedLocks::answered`], apart from the newest results.
 const ANSWERED_BYTES_MAX: usize = 8 << 20;

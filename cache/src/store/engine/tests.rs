@@ -155,9 +155,23 @@ fn later_commits_do_not_displace_the_results_that_recovery_keeps() {
     let mut replica = Replica::with_prepared_txn();
     replica.commit(false).unwrap();
     for id in 2..5_000 {
-        replica.0.prepared.keep_results(Committed { id, voted_at_ms: 50, is_from_coordinator: true }, &[]);
+        replica.0.prepared.keep_results(Nanos::ZERO, Committed { id, is_from_coordinator: true }, &[]);
     }
     assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+}
+
+#[test]
+fn kept_results_expire_in_an_idle_group() {
+    for is_from_coordinator in [true, false] {
+        let mut replica = Replica::with_prepared_txn();
+        replica.commit(is_from_coordinator).unwrap();
+        replica.0.turn(&mut Context::new(Nanos::from_secs(29))).unwrap();
+        assert!(replica.commit(true).is_some());
+
+        assert_eq!(replica.0.next_turn(), Some(Nanos::from_secs(30)));
+        replica.0.turn(&mut Context::new(Nanos::from_secs(30))).unwrap();
+        assert_eq!((replica.commit(true), replica.0.next_turn()), (None, None));
+    }
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl CacheStore {
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
         // The coordinator's commit finds no transaction if recovery has been first, or if it is repeated after a failover.
         // Its client still wants the results, and may get them from any later leader, so every replica keeps them.
-        self.keeps_results = Some(Committed { id, voted_at_ms, is_from_coordinator });
+        self.keeps_results = Some(Committed { id, is_from_coordinator });
         self.tracker = txn.tracker;
         // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };

@@ -65,7 +65,7 @@ pub(super) struct Sharding {
     /// Database to shard, which must be the one of --redis-cluster-database. Required unless it is sharded already
     #[arg(long, value_name = "N")]
     database: Option<u8>,
-    /// Shard the database even if it has seen requests that would then fail with CROSSSLOT
+    /// Shard the database even if it has seen requests that would then fail with CROSSSLOT, or a member does not respond
     #[arg(long)]
     force: bool,
 }
@@ -230,7 +230,7 @@ fn describe_cross_slot(seen: &CrossSlotRequests) -> String {
     };
     text += &format!("\n    Each member counts from its start, the last since {} UTC.", utc(seen.since_ms));
     if !seen.unreachable.is_empty() {
-        text += &format!(" These did not respond: {}.", seen.unreachable.join(", "));
+        text += &format!(" These did not respond, so sharding needs --force: {}.", seen.unreachable.join(", "));
     }
     text
 }

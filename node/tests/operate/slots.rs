@@ -127,6 +127,21 @@ fn a_spread_that_would_break_requests_of_any_member_needs_force() {
 }
 
 #[test]
+fn only_the_first_spread_needs_force_while_a_member_does_not_respond() {
+    let mut cluster = Cluster::start(Server::Triune { disk: "real" });
+    cluster.add_data_groups(3);
+    let survivor = leader(&cluster);
+    let silent = (survivor + 1) % 3;
+    cluster.kill(silent);
+
+    let rejection = run(&cluster, survivor, "slots spread --database 0").unwrap_err();
+    assert!(rejection.contains(&format!("m{silent} did not respond")) && rejection.contains("--force"), "{rejection}");
+    run(&cluster, survivor, "slots spread --database 0 --dry-run").unwrap();
+    run(&cluster, survivor, "slots spread --database 0 --groups 2 --force --no-wait").unwrap();
+    run(&cluster, survivor, "slots spread --database 0").unwrap();
+}
+
+#[test]
 fn the_first_spread_names_the_database_of_the_cluster_port_and_a_member_with_another_is_reported() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
     cluster.env(0, "TRIUNE_REDIS_CLUSTER_DATABASE", "8");

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::internal::partition::{Ownership, SlotMap};
+use triune_cache::internal::service::Survey;
 use triune_cache::internal::store::KeyspaceSize;
 use triune_console::{Group, Groups, Member, MemberLoad, size};
 use triune_member::placement::{DATA_VOTERS, FIRST_DATA_GROUP};
@@ -73,7 +74,8 @@ impl<'a> Migration<'a> {
         migration
     }
 
-    /// Fails with the reason if a member lacks the memory or the disk space. Limits that are unknown are not checked.
+    /// Fails with the reason if a member lacks the memory or the disk space. Of a member that does not respond, only
+    /// `maxmemory` is checked, with the lowest limit of the others.
     pub(super) fn check_space(&self) -> Result<(), String> {
         match self.members.iter().find_map(|holder| Some((&holder.member.name, self.shortage_of(holder)?))) {
             Some((name, shortage)) => Err(format!("the keys would not fit on {name}: {shortage}")),
@@ -120,14 +122,18 @@ impl<'a> Migration<'a> {
         let Holder { member, before, after, peak_bytes, settled_peak_bytes } = holder;
         let polled = self.poll_of(&member.name);
 
-        let maxmemory = polled.and_then(|polled| Some(polled.cache.as_ref()?.maxmemory)).unwrap_or(0);
+        let own_survey = polled.and_then(|polled| polled.cache.as_ref());
+        // A member that does not respond gets its keys when it is back, and probably has a limit like the others.
+        let survey = own_survey.or_else(|| self.survey_with_lowest_limit());
+        let maxmemory = survey.map_or(0, |survey| survey.maxmemory);
         // A cache that evicts is always full, so it could not grow if it had to keep every key on the way.
-        let evictable_bytes = polled.and_then(|polled| Some(polled.cache.as_ref()?.evictable_bytes)).unwrap_or(0);
+        let evictable_bytes = survey.map_or(0, |survey| survey.evictable_bytes);
         let needed_bytes = after.bytes.max(settled_peak_bytes.saturating_sub(evictable_bytes));
         // A member that is above its limit may still give keys away.
         if maxmemory > 0 && needed_bytes > maxmemory.max(before.bytes) {
             let [needed, limit] = [needed_bytes, maxmemory].map(size);
-            return Some(format!("they need {needed}, but its maxmemory is {limit}; raise that, or delete keys"));
+            let whose = if own_survey.is_some() { "its" } else { "it does not respond, and another member's" };
+            return Some(format!("they need {needed}, but {whose} maxmemory is {limit}; raise that, or delete keys"));
         }
 
         let memory_bytes = peak_bytes - before.bytes;
@@ -143,6 +149,11 @@ impl<'a> Migration<'a> {
         // A file system that does not report its size has 0 here.
         let free = polled?.disk_free_bytes.filter(|free| (1..disk_bytes).contains(free))?;
         Some(format!("they need {} of disk space, but it has {} free; free some space", size(disk_bytes), size(free)))
+    }
+
+    fn survey_with_lowest_limit(&self) -> Option<&'a Survey> {
+        let surveys = self.polled.iter().filter_map(|member| member.cache.as_ref());
+        surveys.filter(|survey| survey.maxmemory > 0).min_by_key(|survey| survey.maxmemory)
     }
 
     fn holders_of(&self, map: &SlotMap) -> SlotHolders {
@@ -273,7 +284,6 @@ const EXAMPLES_MAX: usize = 6;
 #[cfg(test)]
 mod tests {
     use triune_cache::internal::partition::Span;
-    use triune_cache::internal::service::Survey;
 
     use super::*;
 
@@ -368,6 +378,18 @@ mod tests {
         cluster.survey(5).maxmemory = 12 << 20;
         let rejection = cluster.rejection(&halves(), &gathered());
         assert!(rejection.contains("on m5: they need 16 MiB, but its maxmemory is 12 MiB"), "{rejection}");
+    }
+
+    #[test]
+    fn a_member_that_does_not_respond_has_the_lowest_maxmemory_of_the_others() {
+        let goal = halves().with(Span::new(0..=8191, GroupId(2001)));
+        let mut cluster = Cluster::new(&halves());
+        cluster.polled[5].cache = None;
+        assert_eq!(cluster.rejection(&halves(), &goal), "");
+        cluster.survey(0).maxmemory = 12 << 20;
+        cluster.survey(3).maxmemory = 16 << 20;
+        let rejection = cluster.rejection(&halves(), &goal);
+        assert!(rejection.contains("on m5: they need 16 MiB, but it does not respond"), "{rejection}");
     }
 
     #[test]

@@ -141,13 +141,23 @@ impl State {
         self.ownership.goal = self.ownership.goal.with_database(database);
         let map = &self.ownership.layout.map;
         let seen = Migration::new(&self.groups, &cluster.members, map, map).plan().cross_slot;
-        // A dry run shows the requests in its plan.
-        if seen.requests > 0 && !request.force && !request.dry_run {
+        // A dry run shows these findings in its plan.
+        if request.force || request.dry_run {
+            return Ok(());
+        }
+        if seen.requests > 0 {
             return Err(ApiError::conflict(format!(
                 "database {database} has seen {} that would fail with CROSSSLOT: {}. Move their application to another \
                  database or give its keys a hash tag, and then add --force",
                 counted(seen.requests, "request"),
                 seen.examples.join(", ")
+            )));
+        }
+        if !seen.unreachable.is_empty() {
+            return Err(ApiError::conflict(format!(
+                "{} did not respond, and may have clients that would fail with CROSSSLOT in database {database}. Try \
+                 again when all members are up, or add --force",
+                seen.unreachable.join(", ")
             )));
         }
         Ok(())

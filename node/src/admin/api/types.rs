@@ -292,7 +292,7 @@ pub(crate) struct ArrangeSlots {
     /// The database to shard. It is required unless one is sharded already.
     #[serde(default)]
     pub(crate) database: Option<u8>,
-    /// Shards the database even if it has seen requests that would then fail.
+    /// Shards the database even if it has seen requests that would then fail, or a member does not respond.
     #[serde(default)]
     pub(crate) force: bool,
     /// Responds with the plan or the rejection, but changes nothing.

@@ -369,6 +369,22 @@ def test_live_migration(cluster, product, keys):
     print(f"{product}: the export is equal;", ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items()))
 
 
+@pytest.mark.gate
+def test_sharded_target(cluster, source, address):
+    """The snapshot, the later writes and the cutover, which restores each deadline, reach all groups."""
+    cluster.admin("slots", "spread", "--database=0")
+    connect(address).execute_command("MSET", "a", "old", "b", "old", "c", "old")
+    source.redis.eval(FILL, 0, 0, 500)
+    connect(source.address, 1).eval(FILL, 0, 0, 100)
+    follower = Follower(cluster, source.address, "--replace")
+    # A script reaches a replica as one transaction.
+    source.redis.eval(FILL, 0, 500, 600)
+    later = ["MSET a 1 b 2 c 3", "DEL a b key:1", "RENAME c {c}2", "EXPIRE {c}2 86400", "RPUSH key:13 x"]
+    call_all(source.redis, map(str.split, later))
+    follower.switch()
+    compare(source.address, address)
+
+
 @pytest.mark.long
 def test_busy_databases(cluster, source, address):
     """The source sends a SELECT before nearly every write. That must not cost Triune one."""

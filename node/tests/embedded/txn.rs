@@ -4,6 +4,7 @@
 mod stock;
 
 use std::fmt::Debug;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -346,6 +347,29 @@ async fn a_member_without_a_replica_of_the_cache_commits_reads_and_fills() {
     cluster.stop().await;
 }
 
+#[tokio::test]
+async fn concurrent_calls_of_the_typed_cache_get_their_own_replies_from_several_groups() {
+    let cluster = start(Node::local_cluster().members(3)).await;
+    add_data_group(&cluster).await;
+    move_to_data_group(&cluster, 0..=8191).await;
+
+    // The calls at one member share pipelines, whose keys alternate between the groups.
+    let mut calls = JoinSet::new();
+    for id in 0..48 {
+        let [own, other] = [id, id + 1].map(|at| cluster.client(at % 3).timeout(PATIENCE).cache::<usize>("page:"));
+        calls.spawn(async move {
+            own.set(id, &id).await.unwrap();
+            assert_eq!(other.get(id).await.unwrap(), Some(id));
+            assert!(other.remove(id).await.unwrap());
+            for (cache, loaded) in [(own, id + 100), (other, 0)] {
+                assert_eq!(cache.get_or_load(id, async || Ok::<_, Error>(loaded)).await.unwrap(), id + 100);
+            }
+        });
+    }
+    calls.join_all().await;
+    cluster.stop().await;
+}
+
 fn one_member() -> LocalClusterBuilder {
     Node::local_cluster().members(1)
 }
@@ -372,16 +396,20 @@ async fn add_data_group(cluster: &LocalCluster<Client>) {
 async fn with_cache_in_a_data_group(builder: LocalClusterBuilder) -> LocalCluster<Client> {
     let cluster = start(builder).await;
     add_data_group(&cluster).await;
+    move_to_data_group(&cluster, 0..=16_383).await;
+    cluster
+}
+
+async fn move_to_data_group(cluster: &LocalCluster<Client>, slots: RangeInclusive<u16>) {
     let member = cluster.member_client(0);
-    let assign = Step::Assign(Span::new(0..=16_383, FIRST_DATA_GROUP));
+    let assign = Step::Assign(Span::new(slots.clone(), FIRST_DATA_GROUP));
     member.execute(Call::write(cache_store::Op::Step(assign))).await.unwrap();
     until(async || {
         let reply = member.execute(Call::read_local::<CacheStore>(cache_store::Query::Ownership)).await.ok()?;
         let CacheReply::Ownership(ownership) = reply.downcast::<CacheReply>()? else { return None };
-        ownership.layout.map.sole_group().filter(|group| *group == FIRST_DATA_GROUP)
+        slots.clone().all(|slot| ownership.layout.map.group_of(slot) == FIRST_DATA_GROUP).then_some(())
     })
     .await;
-    cluster
 }
 
 /// Writes to all four stores.

@@ -169,10 +169,12 @@ fn placed_slots_keep_every_invariant() {
 #[ignore = "seconds: .ci/long has it, optimised"]
 fn a_seed_fails_if_a_forwarded_write_is_repeated() {
     let fails = |seed| Some((seed, world::run(seed, SLOT_STEPS, Workload::SlotsWithoutReceipts).err()?));
-    let (seed, failure) = (1..40).find_map(fails).expect("a failure");
+    // The checker of the scripts' keys finds some repeats first.
+    let is_of_redis = |(_, failure): &(u64, String)| failure.starts_with("Redis: ");
+    let (seed, failure) = (1..40).filter_map(fails).find(is_of_redis).expect("a failure");
     let reason = failure.lines().next().unwrap();
     println!("seed {seed}: {reason}");
-    assert!(reason.starts_with("Redis: ") && reason.contains("twice"), "{failure}");
+    assert!(reason.contains("twice"), "{failure}");
     world::run(seed, SLOT_STEPS, Workload::Slots).unwrap();
 }
 

@@ -126,7 +126,7 @@ known_bugs! {
     }
     ReadIgnoresEpoch {
         protocol: "raft", source: "raft-rs#427", seeds: 3_000,
-        description: "A follower asks every voter for a read index, and a deposed leader counts the request as support without comparing terms."
+        description: "A follower asks its previous leader for a read index, which counts the request as support without comparing terms."
     }
     ZabAckBeforeHistory {
         protocol: "zab", source: "ZOOKEEPER-4646, 4785", seeds: 300,

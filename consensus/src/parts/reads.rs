@@ -132,20 +132,6 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
         let (reads, send_context) = self.reads_mut();
         reads.push_local(ids, send_context.now, out);
         self.drive_reads(out);
-        if has_bug!(self.reads_mut().1.cfg, ReadIgnoresEpoch) {
-            self.ask_every_voter(out);
-        }
-    }
-
-    /// An injected bug: a follower also sends its newest request to replicas that may still lead an earlier epoch.
-    fn ask_every_voter(&mut self, out: &mut Effects<Self::Msg>) {
-        let ReadRole::Follower(leader) = self.read_role() else { return };
-        let voters = self.view().config.voters;
-        let (reads, send_context) = self.reads_mut();
-        let Some(newest) = reads.in_flight.back() else { return };
-        for voter in voters.into_iter().filter(|voter| ![leader, send_context.cfg.node].contains(voter)) {
-            reads.send_request(voter, newest.round, &send_context, out);
-        }
     }
 
     /// Responds to a follower's request for a read index, or queues it for a round. Only a leader calls it.
@@ -210,10 +196,13 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> + Replicates {
     /// Handles the response to a follower's request. Only the current leader's counts.
     fn on_read_index_reply(&mut self, from: NodeId, ctx: RoundId, index: Index, out: &mut Effects<Self::Msg>) {
         let ReadRole::Follower(leader) = self.read_role() else { return };
-        if from != leader && !has_bug!(self.reads_mut().1.cfg, ReadIgnoresEpoch) {
+        let (reads, send_context) = self.reads_mut();
+        if has_bug!(send_context.cfg, ReadIgnoresEpoch) {
+            reads.remembered_leader = Some(from);
+        } else if from != leader {
             return;
         }
-        let is_confirmed = self.reads_mut().0.on_response(ctx, index, out);
+        let is_confirmed = reads.on_response(ctx, index, out);
         if is_confirmed {
             self.drive_reads(out);
         }
@@ -329,6 +318,8 @@ pub(crate) struct Reads {
     /// When the waiting reads get a round, even if those in flight have not ended.
     overlap_at: Option<Nanos>,
     thrift: Thrift,
+    /// Only an injected bug sets this. The follower then asks that replica first, even in a later epoch.
+    remembered_leader: Option<NodeId>,
 }
 
 impl Reads {
@@ -341,6 +332,7 @@ impl Reads {
             in_flight: VecDeque::new(),
             overlap_at: None,
             thrift: Thrift::default(),
+            remembered_leader: None,
         }
     }
 
@@ -421,7 +413,7 @@ impl Reads {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader queues followers' requests");
                 // The index is a placeholder. The leader's reply supplies the read index.
                 let round = self.begin_round(Index::ZERO, now, None, cfg);
-                self.send_request(leader, round, send_context, out);
+                self.send_request(self.remembered_leader.unwrap_or(leader), round, send_context, out);
                 None
             }
         }
@@ -562,7 +554,7 @@ impl Reads {
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // The exhaustive search runs without batching, and so without thrifty rounds.
-        let Self { boot: _, count, waiting, in_flight, overlap_at, thrift: _ } = self;
+        let Self { boot: _, count, waiting, in_flight, overlap_at, thrift: _, remembered_leader: _ } = self;
         hash.number(*count);
         waiting.hash_into(hash);
         hash.option(*overlap_at, StateHash::until);

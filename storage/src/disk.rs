@@ -112,7 +112,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Sets the length; new bytes read as zero.
+    /// Sets the length; new bytes read as zero. A disk need not shorten a file that has been removed.
     ///
     /// # Errors
     /// When the device fails.
@@ -164,7 +164,8 @@ pub(crate) fn parent(path: &str) -> &str {
 pub struct DiskSpace {
     /// Used and free space together.
     pub total: u64,
-    /// The space that this process may use. Other processes may take it at any time.
+    /// The space that this process may use. Other processes may take it at any time. It includes removed files that
+    /// are still being freed, because a write waits for those.
     pub free: u64,
 }
 
@@ -194,7 +195,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// [`DiskError::NotFound`] or an I/O error.
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError>;
 
-    /// Removes a file.
+    /// Removes a file. Its open handles keep their data, and its space is available once they are dropped.
     ///
     /// # Errors
     /// [`DiskError::NotFound`] or an I/O error.

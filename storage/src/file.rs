@@ -1,8 +1,11 @@
 //! [`FileDisk`], the real disk: files below one directory, owned by one process at a time.
 //!
 //! `fallocate` reserves space, `pwritev` writes a batch without copying it, and `fdatasync` makes it durable. `flock` on
-//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Direct I/O is in `direct.rs`, and the calls that
-//! only Linux has are in `os`.
+//! the file `LOCK` keeps a second process out. Direct I/O is in `direct.rs`, and the calls that only Linux has are in `os`.
+//!
+//! A removed or replaced file is freed by the thread in `freeing.rs`, which has the invariants. So every descriptor here
+//! has a [`Hold`], and every call that takes space is retried while that thread has more to free. Apart from that, only
+//! `EINTR` is retried, and a sync never is.
 //!
 //! Syncs must go through the standard library. On macOS it uses `F_FULLFSYNC`, whereas `fsync` leaves the data in the
 //! drive's cache.
@@ -15,10 +18,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::direct::{self, BlockFile};
+use crate::freeing::{self, FreeQueue, FreeThread, Hold};
 use crate::headroom::Headroom;
 use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout, os};
 
 /// A data directory on the real disk, locked until this value is dropped.
+///
+/// A thread of its own frees the space of removed files, once their last handle is dropped. An operation that needs
+/// that space waits for it, and so does dropping the disk.
 ///
 /// Only Linux can reserve space reliably. On macOS, any write to a full disk may fail with [`DiskError::NoSpace`].
 #[derive(Debug)]
@@ -27,6 +34,9 @@ pub struct FileDisk {
     uses_direct_io: bool,
     /// Whether `sync_file_range` works. Some sandboxes lack the call or forbid it, and a sync then does all the work.
     can_write_back: bool,
+    freeing: Arc<FreeQueue>,
+    /// It ends before the lock is released, so that the directory's next user finds the space free.
+    _free_thread: FreeThread,
     /// The file `LOCK`, which stays locked while it is open.
     headroom: Headroom,
 }
@@ -85,7 +95,9 @@ impl FileDisk {
                 // Nothing has been written yet, so an error here cannot be that of a lost write.
                 let can_write_back = os::sync_file_range(&lock, 0, 1).is_ok();
                 let headroom = reserve_headroom(&root, lock);
-                Ok(Self { root, uses_direct_io: true, can_write_back, headroom })
+                let freeing = Arc::default();
+                let thread = FreeThread::spawn(&freeing).map_err(|e| disk_error(&shown, "start a thread", &e))?;
+                Ok(Self { root, uses_direct_io: true, can_write_back, freeing, _free_thread: thread, headroom })
             }
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
             Err(TryLockError::Error(e)) => Err(disk_error(&shown, "lock", &e).into()),
@@ -104,6 +116,23 @@ impl FileDisk {
         &self.root
     }
 
+    /// How many descriptors a disk may keep for removed files that wait to be freed. It is a share of the process's
+    /// limit on open files. Further files are freed by the thread that removes them.
+    pub fn removed_files_max() -> u64 {
+        freeing::queued_files_max()
+    }
+
+    /// Removes the files in `path` and below it, but not the directories. It does not follow symbolic links.
+    fn remove_files(&self, path: &Path) -> io::Result<()> {
+        if !path.symlink_metadata()?.is_dir() {
+            return self.freeing.unlink(path, || std::fs::remove_file(path));
+        }
+        for entry in path.read_dir()? {
+            ignore_absent(self.remove_files(&entry?.path()))?;
+        }
+        Ok(())
+    }
+
     fn full_path(&self, path: &str) -> PathBuf {
         debug_assert!(!path.split('/').any(|part| part == ".."), "paths stay below the root");
         self.root.join(path)
@@ -120,9 +149,11 @@ impl Disk for FileDisk {
             OpenMode::Create => options.write(true).create(true),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        let file = options.open(self.full_path(path)).map_err(|e| disk_error(path, "open", &e))?;
+        let open = || Hold::open(&options, &self.full_path(path));
+        let (file, hold) = self.freeing.retry_while_full(open).map_err(|e| disk_error(path, "open", &e))?;
+        let freeing = Arc::clone(&self.freeing);
         let Self { uses_direct_io, can_write_back, .. } = *self;
-        Ok(Arc::new(OpenFile { file, path: path.to_owned(), mode, uses_direct_io, can_write_back }))
+        Ok(Arc::new(OpenFile { file, hold, freeing, path: path.to_owned(), mode, uses_direct_io, can_write_back }))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
@@ -144,12 +175,14 @@ impl Disk for FileDisk {
     }
 
     fn create_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        std::fs::create_dir_all(self.full_path(dir)).map_err(|e| disk_error(dir, "create directory", &e))
+        let create = || std::fs::create_dir_all(self.full_path(dir));
+        self.freeing.retry_while_full(create).map_err(|e| disk_error(dir, "create directory", &e))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let rename = || std::fs::rename(self.full_path(from), self.full_path(to));
-        self.headroom.lend(rename).map_err(|e| disk_error(from, "rename", &e))
+        let target = self.full_path(to);
+        let rename = || self.freeing.retry_while_full(|| std::fs::rename(self.full_path(from), &target));
+        self.freeing.unlink(&target, || self.headroom.lend(rename)).map_err(|e| disk_error(from, "rename", &e))
     }
 
     fn release_spare(&self) -> Result<(), DiskError> {
@@ -157,26 +190,36 @@ impl Disk for FileDisk {
     }
 
     fn reserve_spare(&self) {
-        self.headroom.reserve_spare();
+        let _rest_is_reserved_later = self.freeing.retry_while_full(|| self.headroom.reserve_spare());
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::remove_file(self.full_path(path)).map_err(|e| disk_error(path, "remove", &e))
+        let full_path = self.full_path(path);
+        self.freeing.unlink(&full_path, || std::fs::remove_file(&full_path)).map_err(|e| disk_error(path, "remove", &e))
     }
 
     fn remove_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        match std::fs::remove_dir_all(self.full_path(dir)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(disk_error(dir, "remove directory", &e)),
-            _ => Ok(()),
-        }
+        let path = self.full_path(dir);
+        let remove = || {
+            // The standard library rejects a file, and removes a symbolic link without following it.
+            if path.symlink_metadata()?.is_dir() {
+                self.remove_files(&path)?;
+            }
+            std::fs::remove_dir_all(&path)
+        };
+        ignore_absent(remove()).map_err(|e| disk_error(dir, "remove directory", &e))
     }
 
     fn space(&self) -> Result<Option<DiskSpace>, DiskError> {
+        // In this order, a concurrent step is counted twice. In the other it would be missed, and the disk could seem full.
+        let queued_bytes = self.freeing.bytes();
         let found = rustix::fs::statvfs(&self.root).map_err(|e| disk_error("", "statvfs", &e.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         // Some network and user-space file systems report a size of 0.
         let known = found.f_blocks > 0;
-        Ok(known.then(|| DiskSpace { total: bytes(found.f_blocks), free: bytes(found.f_bavail) }))
+        let total = bytes(found.f_blocks);
+        let free = bytes(found.f_bavail).saturating_add(queued_bytes).min(total);
+        Ok(known.then_some(DiskSpace { total, free }))
     }
 
     fn used_bytes(&self) -> Result<Vec<(String, u64)>, DiskError> {
@@ -196,6 +239,8 @@ impl Disk for FileDisk {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
+    hold: Hold,
+    freeing: Arc<FreeQueue>,
     path: String,
     mode: OpenMode,
     uses_direct_io: bool,
@@ -227,7 +272,7 @@ impl DiskFile for OpenFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> Result<(), DiskError> {
-        self.file.write_all_at(data, offset).map_err(|e| self.error("write", &e))
+        self.freeing.retry_while_full(|| self.file.write_all_at(data, offset)).map_err(|e| self.error("write", &e))
     }
 
     fn write_vectored_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
@@ -236,14 +281,14 @@ impl DiskFile for OpenFile {
             let mut slices: Vec<IoSlice<'_>> = chunk.iter().map(|part| IoSlice::new(part)).collect();
             let mut left = slices.as_mut_slice();
             while left.iter().any(|slice| !slice.is_empty()) {
-                match rustix::io::pwritev(&self.file, left, at) {
+                match self.freeing.retry_while_full(|| Ok(rustix::io::pwritev(&self.file, left, at)?)) {
                     Ok(0) => return Err(self.error("write", &io::ErrorKind::WriteZero.into())),
                     Ok(n) => {
                         at += n as u64;
                         IoSlice::advance_slices(&mut left, n);
                     }
-                    Err(rustix::io::Errno::INTR) => {}
-                    Err(e) => return Err(self.error("write", &e.into())),
+                    Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                    Err(e) => return Err(self.error("write", &e)),
                 }
             }
         }
@@ -263,28 +308,24 @@ impl DiskFile for OpenFile {
         if !self.uses_direct_io || self.mode == OpenMode::Read {
             return None;
         }
-        Some(Box::new(DirectPages { file: BlockFile::open(&self.file)?, path: self.path.clone() }))
+        let file = BlockFile::open(&self.file)?;
+        let freeing = Arc::clone(&self.freeing);
+        Some(Box::new(DirectPages { file, _hold: self.hold.clone(), freeing, path: self.path.clone() }))
     }
 
     fn set_len(&self, len: u64) -> Result<(), DiskError> {
-        self.file.set_len(len).map_err(|e| self.error("set length", &e))
+        // redb cuts off the unused end of a file that it closes, which after a defragmentation can be most of the old one.
+        if self.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0 && len < metadata.len()) {
+            return Ok(());
+        }
+        self.freeing.retry_while_full(|| self.file.set_len(len)).map_err(|e| self.error("set length", &e))
     }
 
     fn allocate(&self, len: u64) -> Result<(), DiskError> {
         if len == 0 {
             return Ok(());
         }
-        let len_before = self.len()?;
-        let reserved = match self.reserve(len) {
-            Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
-            reserved => reserved.map_err(|e| self.error("allocate", &e.into())),
-        };
-        // When the space runs out, ext4 keeps the blocks that it has found, and extends the file over them. That would
-        // take all free space, and can leave a length at which the state file cannot be opened.
-        if matches!(reserved, Err(DiskError::NoSpace { .. })) {
-            self.set_len(len_before)?;
-        }
-        reserved
+        self.freeing.retry_while_full(|| self.try_allocate(len)).map_err(|e| self.error("allocate", &e))
     }
 
     fn write_back(&self, range: Range<u64>) -> Result<(), DiskError> {
@@ -303,12 +344,16 @@ impl DiskFile for OpenFile {
 #[derive(Debug)]
 struct DirectPages {
     file: BlockFile,
+    _hold: Hold,
+    freeing: Arc<FreeQueue>,
     path: String,
 }
 
 impl DirectWriter for DirectPages {
     fn write_at(&mut self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
-        self.file.write(offset, parts).map_err(|e| disk_error(&self.path, "write", &e))
+        self.freeing
+            .retry_while_full(|| self.file.write(offset, parts))
+            .map_err(|e| disk_error(&self.path, "write", &e))
     }
 }
 
@@ -323,14 +368,31 @@ fn would_strand_space(len: u64, file_len: u64, taken: u64, free: u64) -> bool {
 }
 
 impl OpenFile {
+    /// Reserves the first `len` bytes. On a full disk, the file keeps its length.
+    fn try_allocate(&self, len: u64) -> io::Result<()> {
+        let len_before = self.file.metadata()?.len();
+        let reserved = match self.reserve(len) {
+            Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
+            reserved => reserved.map_err(io::Error::from),
+        };
+        // When the space runs out, ext4 keeps the blocks that it has found, and extends the file over them. That would
+        // take all free space, and can leave a length at which the state file cannot be opened.
+        if reserved.as_ref().is_err_and(freeing::is_full) {
+            self.file.set_len(len_before)?;
+        }
+        reserved
+    }
+
     /// Reserves the first `len` bytes with `fallocate`.
     fn reserve(&self, len: u64) -> rustix::io::Result<()> {
         let stat = rustix::fs::fstat(&self.file)?;
         let taken = stat.st_blocks as u64 * 512;
         let space = rustix::fs::fstatvfs(&self.file)?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
+        // An attempt after each step of freeing would take all free space each time, and then free it on this thread.
+        let is_too_early = len.saturating_sub(taken) > free && self.freeing.bytes() > 0;
         // A file system that reports no size reports no free space either.
-        if space.f_blocks > 0 && would_strand_space(len, stat.st_size as u64, taken, free) {
+        if space.f_blocks > 0 && (is_too_early || would_strand_space(len, stat.st_size as u64, taken, free)) {
             return Err(rustix::io::Errno::NOSPC);
         }
         match os::fallocate(&self.file, 0, len) {
@@ -353,12 +415,12 @@ impl OpenFile {
     }
 
     /// Reserves space by writing zeros, where `fallocate` is missing. Holes in the file stay unreserved.
-    fn fill_to(&self, len: u64) -> Result<(), DiskError> {
+    fn fill_to(&self, len: u64) -> io::Result<()> {
         let zeros = vec![0; 1 << 16];
-        let mut at = self.len()?;
+        let mut at = self.file.metadata()?.len();
         while at < len {
             let n = usize::try_from(len - at).unwrap_or(usize::MAX).min(zeros.len());
-            self.write_at(at, zeros.get(..n).unwrap_or(&[]))?;
+            self.file.write_all_at(zeros.get(..n).unwrap_or(&[]), at)?;
             at += n as u64;
         }
         Ok(())
@@ -384,13 +446,20 @@ fn tree_bytes(path: &Path) -> io::Result<u64> {
     }
 }
 
+fn ignore_absent(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// Translates an error of the operating system.
 fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
     let path = path.to_owned();
     match e.kind() {
         io::ErrorKind::NotFound => DiskError::NotFound { path },
         io::ErrorKind::AlreadyExists => DiskError::Exists { path },
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => DiskError::NoSpace { path },
+        _ if freeing::is_full(e) => DiskError::NoSpace { path },
         _ => DiskError::Io { path, op, reason: e.to_string() },
     }
 }

@@ -35,7 +35,7 @@ impl Headroom {
     /// Reserves both amounts in `file`, or as much as fits.
     pub(crate) fn new(file: File, rename_bytes: u64, spare_bytes: u64) -> Self {
         let state = State { file, bytes: rename_bytes + spare_bytes };
-        state.fill();
+        let _rest_is_reserved_later = state.fill();
         Self { state: Mutex::new(state), rename_bytes, spare_bytes }
     }
 
@@ -48,7 +48,7 @@ impl Headroom {
             state.file.set_len(0)?;
             result = operation();
         }
-        state.fill();
+        let _rest_is_reserved_later = state.fill();
         result
     }
 
@@ -62,10 +62,11 @@ impl Headroom {
         Ok(())
     }
 
-    pub(crate) fn reserve_spare(&self) {
+    /// Reserves the spare again. After an error, the part that has fitted stays reserved.
+    pub(crate) fn reserve_spare(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.bytes = self.rename_bytes + self.spare_bytes;
-        state.fill();
+        state.fill()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -75,14 +76,12 @@ impl Headroom {
 
 impl State {
     /// Reserves what is missing. It proceeds in steps, because an operation may have kept a part of the space.
-    fn fill(&self) {
+    fn fill(&self) -> io::Result<()> {
         let len = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for offset in (len..self.bytes).step_by(STEP_BYTES as usize) {
-            // The rest is reserved after a later operation.
-            if os::fallocate(&self.file, offset, STEP_BYTES).is_err() {
-                break;
-            }
+            os::fallocate(&self.file, offset, STEP_BYTES)?;
         }
+        Ok(())
     }
 }
 
@@ -123,7 +122,7 @@ mod tests {
         headroom.release_spare().unwrap();
         headroom.lend(|| Ok(())).unwrap();
         assert_eq!(len(), STEP_BYTES);
-        headroom.reserve_spare();
+        headroom.reserve_spare().unwrap();
         assert_eq!(len(), 3 * STEP_BYTES);
     }
 }

@@ -61,6 +61,8 @@ mod disk;
 mod entry;
 #[cfg(feature = "file")]
 mod file;
+#[cfg(feature = "file")]
+mod freeing;
 #[cfg(any(feature = "file", feature = "redb"))]
 mod guarded;
 #[cfg(feature = "file")]

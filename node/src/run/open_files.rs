@@ -1,6 +1,7 @@
 //! Divides the process's limit on open files between client connections and a member's essential files.
 
 use triune_member::internal::process;
+use triune_storage::FileDisk;
 
 use crate::config::Resolved;
 
@@ -20,7 +21,8 @@ impl OpenFiles {
     pub(super) fn for_clients(self, config: &Resolved) -> usize {
         // Each log segment is open, and the log grows to four times its usual size while a member catches up.
         let segments = config.consensus.log_bytes_max / config.storage.segment_bytes * 4;
-        (self.0 - segments.saturating_add(RESERVED).min(self.0 / 2)) as usize
+        let reserved = RESERVED + FileDisk::removed_files_max();
+        (self.0 - segments.saturating_add(reserved).min(self.0 / 2)) as usize
     }
 
     /// Returns half of the soft limit, for a member within an application. The application keeps the other half.

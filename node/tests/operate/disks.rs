@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{HashKvRequest, MemberListRequest, MemberRemoveRequest};
+use triune_storage::{Disk as _, DiskError, DiskFile, FileDisk, OpenMode};
 
 use super::{GoodClient, channel, get, put, runtime, serving};
 use crate::harness::{Cluster, Server, until_async};
@@ -429,6 +430,42 @@ impl Drop for SmallDisks {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").args(&self.0).status();
     }
+}
+
+#[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
+fn a_full_disk_has_the_space_of_a_removed_file_immediately() {
+    // Two such files do not fit.
+    const FILE_BYTES: u64 = 48 << 20;
+    let cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    let _disks = SmallDisks::mount(&cluster);
+    let disk = FileDisk::open(cluster.data(0)).unwrap();
+    let create = |name| disk.open(name, OpenMode::CreateNew).unwrap();
+    let free_bytes = || disk.space().unwrap().unwrap().free;
+    let data = vec![7; FILE_BYTES as usize];
+    let allocate = |file: &dyn DiskFile| file.allocate(FILE_BYTES);
+    let write = |file: &dyn DiskFile| file.write_at(0, &data);
+    let write_vectored = |file: &dyn DiskFile| file.write_vectored_at(0, &[&data]);
+    let ways: [&dyn Fn(&dyn DiskFile) -> _; 3] = [&allocate, &write, &write_vectored];
+
+    allocate(&*create("file")).unwrap();
+    for fill in ways.repeat(5) {
+        // The rest of the disk is taken too, so that the first byte already needs the removed file's space.
+        let ballast = disk.open("ballast", OpenMode::Create).unwrap();
+        assert!(matches!(write(&*ballast), Err(DiskError::NoSpace { .. })));
+        disk.remove("file").unwrap();
+        assert!(free_bytes() >= FILE_BYTES);
+        fill(&*create("file")).unwrap();
+    }
+
+    // A reader keeps the space, and nothing waits for it.
+    let reader = disk.open("file", OpenMode::Read).unwrap();
+    disk.remove("file").unwrap();
+    let file = create("file");
+    assert!(matches!(allocate(&*file), Err(DiskError::NoSpace { .. })));
+    assert_eq!((free_bytes(), reader.len().unwrap()), (0, FILE_BYTES));
+    drop(reader);
+    allocate(&*file).unwrap();
 }
 
 #[test]

@@ -28,6 +28,8 @@ static struct producer {
     int in_flight;
     atomic_long acknowledged;
     unsigned latencies[BUCKETS];
+    /* It includes the messages that are still in flight at the end, and has no upper bound. */
+    int64_t latency_us_max;
 } producers[PRODUCERS];
 
 /* Wall-clock time and CPU time. */
@@ -86,12 +88,19 @@ static double percentile_ms(double fraction) {
     return bucket * BUCKET_US / 1e3;
 }
 
+static double longest_produce_ms(void) {
+    int64_t longest_us = 0;
+    for (int i = 0; i < PRODUCERS; i++)
+        if (producers[i].latency_us_max > longest_us) longest_us = producers[i].latency_us_max;
+    return longest_us / 1e3;
+}
+
 static void report(long messages, struct clocks used, long acknowledged) {
     if (!messages) fail("no message arrived during the measurement");
-    printf("{\"rate\": %.0f, \"p50\": %.2f, \"p99\": %.2f, \"p999\": %.2f, \"server_us\": %.4f, \"client_us\": %.4f, "
-           "\"acknowledged\": %ld}\n",
+    printf("{\"rate\": %.0f, \"p50\": %.2f, \"p99\": %.2f, \"p999\": %.2f, \"max\": %.2f, \"server_us\": %.4f, "
+           "\"client_us\": %.4f, \"acknowledged\": %ld}\n",
            messages / used.wall_us * 1e6, percentile_ms(0.5), percentile_ms(0.99), percentile_ms(0.999),
-           used.server_us / messages, used.client_us / messages, acknowledged);
+           longest_produce_ms(), used.server_us / messages, used.client_us / messages, acknowledged);
 }
 
 static void set_all(rd_kafka_conf_t *conf, const char *settings) {
@@ -115,7 +124,9 @@ static void delivered(rd_kafka_t *client, const rd_kafka_message_t *message, voi
     if (message->err) fail(rd_kafka_err2str(message->err));
     producer->in_flight--;
     producer->acknowledged++;
-    if (phase == MEASURING) producer->latencies[bucket_of(rd_kafka_message_latency(message))]++;
+    int64_t latency_us = rd_kafka_message_latency(message);
+    if (phase == MEASURING) producer->latencies[bucket_of(latency_us)]++;
+    if (phase != WARMING && latency_us > producer->latency_us_max) producer->latency_us_max = latency_us;
 }
 
 /* How many messages one producer may have sent after this time. */

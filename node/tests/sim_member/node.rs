@@ -210,7 +210,8 @@ impl Node {
             ..Recovered::from_log(&stream)
         };
         let mut replica = Config::new(GROUP, self.id, boot);
-        replica.keep_bytes = 8 << 10;
+        // About a second of the load. A follower may hold four times as much, which must outlast a snapshot.
+        replica.keep_bytes = 64 << 10;
         replica.snapshot_bytes_per_s = 128 << 10;
         replica.chunk_bytes_max = 4 << 10;
         // The clients are far slower than real ones, so a leader batches sooner and for longer.

@@ -118,9 +118,9 @@ impl DurableCall {
             // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-                // A script that writes nothing may be the check of a lock, and locks never depend on a clock.
-                let consistency =
-                    if batch.read_set.is_some() { Consistency::Linearizable } else { Consistency::Leased };
+                // A script that writes nothing may check a lock, and so may `WATCH`. Neither must depend on a clock.
+                let is_guarded = batch.read_set.is_some() || !batch.watches.is_empty();
+                let consistency = if is_guarded { Consistency::Linearizable } else { Consistency::Leased };
                 Call::read_with::<CacheStore>(Query::Batch { batch, now_ms }, consistency)
             }
             DurableRequest::AcquireLoan(failures) => {
@@ -238,6 +238,19 @@ mod tests {
 
     fn start(request: fn(Batch) -> DurableRequest) -> DurableCall {
         DurableCall::new(FIRST_GROUP, request(Batch::default()), 0, true).0
+    }
+
+    #[test]
+    fn only_a_plain_read_may_use_the_lease() {
+        let consistency = |batch| match DurableCall::new(FIRST_GROUP, DurableRequest::Read(batch), 0, true).1 {
+            Call::Read { consistency, .. } => consistency,
+            call => panic!("{call:?}"),
+        };
+        assert_eq!(consistency(Batch::default()), Consistency::Leased);
+        let script = Batch { read_set: Some(Box::default()), ..Batch::default() };
+        assert_eq!(consistency(script), Consistency::Linearizable);
+        let watching = Batch { watches: vec![Default::default()], ..Batch::default() };
+        assert_eq!(consistency(watching), Consistency::Linearizable);
     }
 
     #[test]

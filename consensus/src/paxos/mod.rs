@@ -317,7 +317,7 @@ impl Protocol for Paxos {
         }
         let election_round = Some(self.connectivity.at());
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
-        let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
+        let reads = self.reads.deadline(self.role, self.leader.filter(|_| !self.amnesia), &self.cfg);
         let turn = self.failover.deadline(self.promised);
         [election_round, turn, heartbeat, self.batch_deadline(), self.transfer.deadline(self.role), reads]
             .into_iter()

@@ -297,7 +297,7 @@ impl Protocol for Raft {
             None => Some(self.election.at()),
         };
         let transfer = self.transfer.deadline(self.role);
-        let reads = self.reads.deadline(self.role, self.leader, &self.cfg);
+        let reads = self.reads.deadline(self.role, self.leader.filter(|_| !self.amnesia), &self.cfg);
         let turn = self.failover.deadline(self.term);
         [role, turn, self.batch_deadline(), transfer, reads].into_iter().flatten().min()
     }

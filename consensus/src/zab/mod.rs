@@ -280,7 +280,7 @@ impl Protocol for Zab {
             Some(lead) => lead.heartbeat_at,
             None => self.timer.at(),
         };
-        let reads = self.reads.deadline(self.role, self.leader(), &self.cfg);
+        let reads = self.reads.deadline(self.role, self.leader().filter(|_| !self.amnesia), &self.cfg);
         let turn = self.failover.deadline(self.accepted);
         [Some(role), turn, self.batch_deadline(), self.transfer.deadline(self.role), reads].into_iter().flatten().min()
     }

@@ -4,7 +4,7 @@
 
 use triune_consensus::invariants::Subject;
 use triune_consensus::world::Notification;
-use triune_consensus::{ConfigChange, Index, Input, LEASE_RENEWED_FOR, ReadId, ReadMode};
+use triune_consensus::{ConfigChange, Configuration, Index, Input, LEASE_RENEWED_FOR, ReadId, ReadMode};
 use triune_transport::{Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -138,7 +138,24 @@ fn read_index_mode_never_uses_a_lease<S: Subject>() {
     assert_eq!(hops(&mut pump, read), 2);
 }
 
+/// Its disk may have lost a promise too, so its request must not count.
+fn a_follower_that_has_lost_entries_requests_no_read_index<S: Subject>() {
+    let (mut pump, _, followers) = cluster::<S>(3, ReadMode::ReadIndex);
+    let lost = followers[0];
+    pump.add(lost.0, Some(Configuration::of((1..=3).map(NodeId))), |cfg| cfg.boot = 7);
+    let waiting = pump.read(lost);
+    // This also requires that no deadline stays in the past.
+    pump.pass(Nanos::from_secs(1));
+    assert!(pump.notifications.iter().any(|(_, notification)| matches!(notification, Notification::LogLost)));
+
+    let later = pump.read(lost);
+    assert!(pump.net.is_empty());
+    pump.pass(Nanos::from_secs(3));
+    assert_eq!([waiting, later].map(|read| confirmed(&pump, read)), [None, None]);
+}
+
 for_each_protocol!(
+    a_follower_that_has_lost_entries_requests_no_read_index,
     a_followers_read_takes_one_round_trip_among_three_voters,
     a_followers_read_needs_one_other_response_among_five_voters,
     a_learners_request_counts_for_nothing,

@@ -90,6 +90,11 @@ impl FileDisk {
         let path = root.join(layout::LOCK);
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
+        // `freeing.rs` would take every file for a removed one.
+        if lock.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
+            let error = io::Error::other("the file system does not count a file's links; use ext4, XFS or Btrfs");
+            return Err(disk_error(&shown, "open LOCK", &error).into());
+        }
         match lock.try_lock() {
             Ok(()) => {
                 // Nothing has been written yet, so an error here cannot be that of a lost write.

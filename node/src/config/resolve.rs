@@ -204,6 +204,10 @@ impl Resolved {
             let expected = "at least archive.retention, because a restore needs the tiered objects of its time";
             return Err(Invalid { path: "mq.bucket_delete_delay", expected });
         }
+        if self.archive.url.is_some() && self.consensus.log_bytes_max < 1 << 20 {
+            let expected = "at least 1MiB, because the archive is read from the retained log";
+            return Err(Invalid { path: "consensus.log_retention_size", expected });
+        }
         if self.standby.url.is_some() && !self.node.initial_cluster.iter().any(|it| it.name == self.node.name) {
             return Err(Invalid {
                 path: "standby.url",

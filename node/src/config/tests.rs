@@ -141,6 +141,11 @@ fn invalid_settings_are_rejected_with_advice() {
     rejected(&[("node.advertise_host", "::")], "node.advertise_host", "wildcard");
     rejected(&[("node.listen_host", "0.0.0.0"), ("node.advertise_host", "db1")], "peer.addr", "--insecure");
     rejected(&[("node.join", "127.0.0.1")], "node.join", "host:port");
+    rejected(
+        &[("archive.url", "/archive"), ("consensus.log_retention_size", "0")],
+        "consensus.log_retention_size",
+        "1MiB",
+    );
     rejected(&[("consensus.read", "index")], "consensus.read", "cache-lease, lease or read-index");
     rejected(&[("consensus.clock_drift_max", "50%")], "clock_drift_max", "40%");
     rejected(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");

@@ -467,6 +467,8 @@ pub(super) enum ToPipeline {
     StateLost,
     /// The group's state differs from that of a majority. The group is not served until the member has restarted.
     Diverged,
+    /// Whether so many changes wait for the state file that bulk writes must be held back.
+    Congested(bool),
     /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
     /// A peer's store asks this member, as the leader, to propose this command. It gets no response.

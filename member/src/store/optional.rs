@@ -124,6 +124,11 @@ pub trait Persistence: Engine {
     fn can_defer_flush(&self) -> bool {
         false
     }
+    /// The memory of the rows that wait for `take_rows`, if that can be more than the size of their entries. The member
+    /// slows its writers while too much waits behind a flush. It is called after every batch of entries, so it must be quick.
+    fn unflushed_bytes(&self) -> usize {
+        0
+    }
     /// The number of things, such as partitions, for which the next flush adds rows however little each has changed. The
     /// more there are, the longer a flush waits for further bytes. `None` forbids that wait.
     fn flush_overhead(&self) -> Option<usize> {

@@ -3,7 +3,8 @@
 use triune_cache::internal::{Batch, store as cache};
 use triune_kv::internal::mvcc::CompactOp;
 use triune_kv::internal::store as kv;
-use triune_member::api::Call;
+use triune_member::api::{Call, WaitPolicy};
+use triune_member::store::Resources as _;
 use triune_member::testing::MemberLimits;
 use triune_mq::RawRecord;
 use triune_mq::internal::{Append, NewTopic, store as mq};
@@ -18,8 +19,9 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
     c.settle();
     c.hold_flushes = true;
     let value = "x".repeat(1 << 20);
+    let wait = WaitPolicy { skips_pacing: true, ..WaitPolicy::default() };
     let waiting = (0..80).find_map(|_| {
-        let id = c.ask(0, put("k", &value));
+        let id = c.ask_with(0, put("k", &value), wait);
         c.run_for(Nanos::from_millis(10));
         (!c.nodes[0].answers.contains_key(&id)).then_some(id)
     });
@@ -29,14 +31,81 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
 }
 
 #[test]
+fn bulk_writes_wait_behind_a_slow_flush_while_small_ones_continue() {
+    let mut c = behind_a_slow_flush(MemberLimits { flush_bytes: 16 << 10, ..MemberLimits::default() });
+    let value = "x".repeat(10 << 10);
+    let waiting = (0..20).find_map(|_| {
+        let id = c.ask(0, put("bulk", &value));
+        c.run_for(Nanos::from_millis(10));
+        (!c.nodes[0].answers.contains_key(&id)).then_some(id)
+    });
+    let waiting = waiting.expect("twelve flushes' worth of bulk writes were applied");
+    for _ in 0..20 {
+        c.call(0, put("small", "v")).unwrap();
+        c.run_for(Nanos::from_millis(100));
+    }
+    assert!(!c.nodes[0].answers.contains_key(&waiting));
+    c.release_flushes();
+    c.answer(0, waiting).1.unwrap();
+}
+
+#[test]
+fn rows_that_are_larger_than_their_entries_count_towards_the_backlog() {
+    let mut c = behind_a_slow_flush(MemberLimits { flush_bytes: 16 << 10, ..MemberLimits::default() });
+    c.call(0, cache_write((0..50).map(|n| format!("SETRANGE {n} 3000 x\n")).collect())).unwrap();
+    let bulk = c.ask(0, put("bulk", &"x".repeat(10 << 10)));
+    c.run_for(Nanos::from_millis(100));
+    assert!(!c.nodes[0].answers.contains_key(&bulk));
+    c.release_flushes();
+    c.answer(0, bulk).1.unwrap();
+}
+
+#[test]
+fn no_turn_encodes_the_backlog_of_the_cache_behind_a_slow_flush() {
+    const BACKLOG_BYTES: usize = 96 << 20;
+    for (command, value_bytes) in [("SET key", 3_000), ("SET long", 30_000)] {
+        let mut c = behind_a_slow_flush(MemberLimits::default());
+        let value = "v".repeat(value_bytes);
+        let count = BACKLOG_BYTES / value_bytes;
+        for first in (0..count).step_by(8) {
+            c.call(0, cache_write((first..first + 8).map(|n| format!("{command}{n} {value}\n")).collect())).unwrap();
+        }
+        c.release_flushes();
+        c.run_for(Nanos::from_secs(2));
+        // To encode a row is to allocate it.
+        let turn_bytes = c.nodes[0].work.turn_bytes_max;
+        assert!(turn_bytes < 20 << 20, "{command}: one turn has allocated {turn_bytes} bytes");
+
+        // The log is compacted, so these keys come from the rows.
+        c.stop(0);
+        c.start(0);
+        c.settle();
+        let size = c.member(0).store::<cache::CacheStore>().unwrap().memory_bytes();
+        assert!(size >= BACKLOG_BYTES as u64, "{command}: a restart has found {size} bytes");
+    }
+}
+
+/// One member, whose flush does not end.
+fn behind_a_slow_flush(limits: MemberLimits) -> Cluster {
+    let mut c = Cluster::with(1, limits, 2_000);
+    c.settle();
+    c.hold_flushes = true;
+    c.call(0, put("k", "v")).unwrap();
+    c.run_until(|c| c.held_flushes() == 1);
+    c
+}
+
+fn cache_write(commands: String) -> Call {
+    let commands = commands.into();
+    Call::write(cache::Op::Batch(Batch { db: 8, commands, revision: Batch::REVISION, ..Batch::default() }))
+}
+
+#[test]
 fn the_cache_defers_a_flush_for_a_bounded_time_and_size_unless_another_store_changes() {
     let limits = MemberLimits { flush_bytes: 1_000, deferred_flush_bytes: 4_000, ..MemberLimits::default() };
     let mut c = Cluster::with(1, limits, 2_000);
     c.settle();
-    let set = |len: usize| {
-        let commands = format!("SET k {}\n", "x".repeat(len)).into();
-        Call::write(cache::Op::Batch(Batch { db: 8, commands, revision: Batch::REVISION, ..Batch::default() }))
-    };
+    let set = |len: usize| cache_write(format!("SET k {}\n", "x".repeat(len)));
     c.call(0, set(1)).unwrap();
     assert_eq!(seconds_to_flush(&mut c, vec![set(2_000)]), 5);
     assert_eq!(seconds_to_flush(&mut c, vec![set(2_000), set(2_000)]), 0);

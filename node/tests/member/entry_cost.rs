@@ -19,6 +19,8 @@ pub(super) struct Work {
     pub(super) allocations: u64,
     /// The size of all allocations.
     pub(super) bytes: u64,
+    /// The most that one turn has added to `bytes`.
+    pub(super) turn_bytes_max: u64,
 }
 
 const PUTS: u64 = 200;

@@ -405,7 +405,9 @@ impl Cluster {
             node.deadline = member.next_deadline();
             node.work.turns += 1;
             node.work.allocations += allocations() - allocations_before;
-            node.work.bytes += allocated_bytes() - bytes_before;
+            let bytes = allocated_bytes() - bytes_before;
+            node.work.bytes += bytes;
+            node.work.turn_bytes_max = node.work.turn_bytes_max.max(bytes);
         }
         self.execute(n, out);
     }

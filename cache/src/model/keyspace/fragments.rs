@@ -35,7 +35,11 @@ pub(super) struct Division {
 
 /// The bytes of a long string that have changed since the last flush. The ranges may overlap, and may exceed the string.
 #[derive(Debug, Default)]
-pub(super) struct ChangedBytes(Vec<Range<usize>>);
+pub(super) struct ChangedBytes {
+    ranges: Vec<Range<usize>>,
+    /// The highest length at which the whole string has changed.
+    whole_len_max: usize,
+}
 
 /// A long string that waits for its fragments to be loaded.
 #[derive(Debug)]
@@ -69,9 +73,13 @@ impl Division {
 }
 
 impl ChangedBytes {
-    pub(super) fn add_all(&mut self) {
-        self.0.clear();
-        self.0.push(0..usize::MAX);
+    /// Adds the whole string, which has `len` bytes. Returns how many of them no earlier call has counted.
+    pub(super) fn add_all(&mut self, len: usize) -> usize {
+        self.ranges.clear();
+        self.ranges.push(0..usize::MAX);
+        let new_bytes = len.saturating_sub(self.whole_len_max);
+        self.whole_len_max += new_bytes;
+        new_bytes
     }
 
     /// Adds what differs once `bytes` are written to `string` at `offset`.
@@ -89,9 +97,9 @@ impl ChangedBytes {
     }
 
     fn add(&mut self, range: Range<usize>) {
-        match self.0.last_mut() {
+        match self.ranges.last_mut() {
             Some(last) if (last.start..=last.end).contains(&range.start) => last.end = last.end.max(range.end),
-            _ => self.0.push(range),
+            _ => self.ranges.push(range),
         }
     }
 
@@ -99,10 +107,10 @@ impl ChangedBytes {
     pub(super) fn take_rows(mut self, db: u8, entry: &Entry, mut take: impl FnMut(Bytes, Option<Bytes>)) {
         let (Some(division), Ok(string)) = (Division::of(entry), entry.string()) else { return };
         let prefix = fragment_prefix(db, entry.name());
-        self.0.sort_unstable_by_key(|range| range.start);
+        self.ranges.sort_unstable_by_key(|range| range.start);
         // The fragments below this number are taken already.
         let mut next = 0;
-        for range in self.0 {
+        for range in self.ranges {
             let end = range.end.min(division.len).div_ceil(division.fragment_bytes);
             for number in next.max(range.start / division.fragment_bytes)..end {
                 let fragment = string.get(division.range(number)).expect("the division is that of this string");

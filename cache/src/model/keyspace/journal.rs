@@ -3,7 +3,8 @@
 //! A row is encoded when it changes, while its entry is in the processor's cache. Taking the rows then does not pause
 //! the clients. A key that changes again overwrites its row. There are two exceptions, which are encoded when they are
 //! taken: long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed fragments are
-//! (`fragments.rs`).
+//! (`fragments.rs`). The store takes the rows of a full journal after the entry that has filled it, so few are left to
+//! encode.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{self, BuildHasherDefault};
@@ -85,6 +86,16 @@ impl Journal {
     /// Whether the rows should be taken soon.
     pub(super) const fn is_filling(&self) -> bool {
         self.bytes >= BYTES_MAX / 4 * 3 || self.element_bytes >= BYTES_MAX / 4
+    }
+
+    /// Whether taking the rows after further changes would be a long pause.
+    pub(super) const fn is_full(&self) -> bool {
+        self.bytes >= BYTES_MAX || self.unencoded_bytes >= UNENCODED_BYTES_MAX
+    }
+
+    /// An estimate of the memory that the rows have once they are taken.
+    pub(super) const fn row_bytes(&self) -> usize {
+        self.bytes + self.unencoded_bytes
     }
 
     /// Whether it pays to take the rows later. Rows that are not encoded yet would then make a longer pause. Those of
@@ -205,8 +216,7 @@ impl Journal {
     }
 
     fn all_bytes_changed(&mut self, db: u8, entry: &Entry) {
-        self.unencoded_bytes += long_len(entry) as usize;
-        self.changed_bytes(db, entry).add_all();
+        self.unencoded_bytes += self.changed_bytes(db, entry).add_all(long_len(entry) as usize);
     }
 
     /// Finds or adds the row of the entry's key. Returns its place, and takes the value that it had.
@@ -271,6 +281,8 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
 /// The maximum number of keys that are prefetched at a time.
 pub(super) const PREFETCH_KEYS: usize = 16;
 const BYTES_MAX: usize = 48 << 20;
+/// As much as a flush that is not deferred has anyway.
+const UNENCODED_BYTES_MAX: usize = 16 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;
 /// About a millisecond of copying.
 const WAITING_BYTES_MAX: usize = 4 << 20;

@@ -103,6 +103,16 @@ impl Keyspace {
         self.accounting.journal.as_ref().is_some_and(Journal::is_filling)
     }
 
+    /// Whether [`Self::take_rows`] must follow before the next change, or it would become a long pause.
+    pub(crate) fn is_journal_full(&self) -> bool {
+        self.accounting.journal.as_ref().is_some_and(Journal::is_full)
+    }
+
+    /// Estimates the memory of the rows that [`Self::take_rows`] would pass.
+    pub(crate) fn changed_row_bytes(&self) -> usize {
+        self.accounting.journal.as_ref().map_or(0, Journal::row_bytes)
+    }
+
     /// Whether [`Self::take_rows`] gains by waiting for more changes.
     pub(crate) fn can_defer_rows(&self) -> bool {
         self.accounting.journal.as_ref().is_some_and(Journal::can_wait)

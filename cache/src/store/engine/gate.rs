@@ -24,7 +24,7 @@ use triune_member::api::CommandId;
 use triune_member::store::{Context, Ticket};
 use triune_transport::Nanos;
 
-use super::{CacheReply, CacheStore, Job, Op, job};
+use super::{CacheReply, CacheStore, Job, Op};
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
@@ -177,7 +177,7 @@ impl CacheStore {
         // A flush recalls the keyspace if there are new rows, and might do so in every attempt of a long script. Taking
         // them before every borrow would encode a long string once for each change.
         if failures > 0 {
-            job::take_rows(&mut self.durable, &mut self.rows);
+            self.rows.take_from(&mut self.durable);
         }
         let idle_timeout = Nanos(IDLE_TIMEOUT_MIN.0 << failures.min(16)).min(IDLE_TIMEOUT_MAX);
         let ends_at = cx.now.after(LOAN_MAX);

@@ -11,10 +11,10 @@
 //! that short, except for scripts. The jobs of `background.rs` pause nothing.
 
 use triune_member::store::{Context, Ticket};
-use triune_storage::StoreBatch;
 
 use super::long_read::Reading;
-use super::{CacheReply, CacheStore, Input, TABLE};
+use super::taken_rows::TakenRows;
+use super::{CacheReply, CacheStore, Input};
 use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
 use crate::store::durable::{BatchExecution, Durable, ReplyPolicy, Stamp};
@@ -61,8 +61,7 @@ pub(super) enum JobResult {
 #[derive(Debug)]
 pub(super) struct OffloadedKeyspace {
     pub(super) durable: Durable,
-    /// Rows that are encoded and wait for the next flush.
-    pub(super) rows: StoreBatch,
+    pub(super) rows: TakenRows,
 }
 
 /// An operation that has finished.
@@ -84,10 +83,10 @@ impl Job {
             Self::Apply(mut offloaded, work) => {
                 let OffloadedKeyspace { durable, rows } = &mut *offloaded;
                 let applied = advance(&mut Some(work), durable, &mut { Budget::UNLIMITED });
-                // Encoding many rows takes long too, so the job does it. It skips that while rows of an earlier job
-                // still wait for a flush, or encoded rows could pile up.
-                if rows.ops.is_empty() {
-                    take_rows(durable, rows);
+                // Encoding many rows takes long too, so the job does it. While earlier rows wait for a flush, it
+                // does so only for a full journal, in which the changes of many jobs have replaced each other.
+                if rows.bytes() == 0 || durable.keyspace().is_journal_full() && rows.has_room() {
+                    rows.take_from(durable);
                 }
                 JobResult::Applied(offloaded, Box::new(applied.expect("the budget has no limit")))
             }
@@ -132,8 +131,4 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
             Applied::Other(CacheReply::Done)
         }
     })
-}
-
-pub(super) fn take_rows(durable: &mut Durable, batch: &mut StoreBatch) {
-    durable.take_rows(|key, value| batch.ops.push((TABLE, key, value)));
 }

@@ -19,7 +19,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `op`, `messages`, `limits`, `permissions`, `size` | what goes in and out |
-//! | `job`, `background`, `long_read` | work that is too long for a turn |
+//! | `job`, `background`, `long_read`, `taken_rows` | work that is too long for a turn |
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `active_expiry` | what only the leader does |
 //! | `evictor` | the leader's evictions, and the followers' reports of their reads |
@@ -41,6 +41,7 @@ mod participant;
 mod permissions;
 mod prepared;
 mod size;
+mod taken_rows;
 mod voter;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -54,8 +55,8 @@ use triune_member::limits::footprint::{Footprint, FootprintLimit};
 use triune_member::placement::Stripe;
 use triune_member::store::{
     Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties,
-    Resources, Resumable, Setup, StateError, Step, Ticket,
+    FlushPriority, Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
+    Properties, Resources, Resumable, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -85,6 +86,7 @@ pub use permissions::rules_of;
 use prepared::{Committed, PreparedLocks};
 pub use size::KeyspaceSize;
 pub(crate) use size::{DatabaseSizes, ReplicaSizes};
+use taken_rows::TakenRows;
 
 /// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
@@ -148,8 +150,8 @@ pub struct CacheStore {
     offloaded_stats: Stats,
     /// Identifies the writer of the running operation, if that client has `CLIENT TRACKING` on.
     tracker: Option<u64>,
-    /// Rows that a job has encoded for the next flush.
-    rows: StoreBatch,
+    /// Rows that are encoded and wait for the next flush.
+    rows: TakenRows,
     /// Reads that arrived after the turn's budget was used up, or while the keyspace was lent.
     reads: VecDeque<(Ticket, Query)>,
 }
@@ -238,7 +240,7 @@ impl Engine for CacheStore {
             has_job: false,
             offloaded_stats: Stats::default(),
             tracker: None,
-            rows: StoreBatch::default(),
+            rows: TakenRows::default(),
             reads: VecDeque::new(),
         }
     }
@@ -250,7 +252,7 @@ impl Engine for CacheStore {
         self.prepared = prepared;
         self.notify_locks_released(cx);
         self.background.install(rows);
-        self.rows = StoreBatch::default();
+        self.rows = TakenRows::default();
         cx.emit(Event::Installed);
         self.announce(cx);
     }
@@ -332,8 +334,8 @@ impl Engine for CacheStore {
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
-        batch.ops.extend(mem::take(&mut self.rows).ops);
-        job::take_rows(&mut self.durable, batch);
+        self.rows.take_from(&mut self.durable);
+        self.rows.move_to(batch);
         self.prepared.take_rows(batch);
         // The keyspace is still lent if it had no new rows. This work then requests another flush.
         if !self.durable.is_lent() {
@@ -507,7 +509,11 @@ impl Persistence for CacheStore {
 
     fn can_defer_flush(&self) -> bool {
         // Rows that were taken early do not count towards the journal's limit.
-        self.rows.ops.is_empty() && self.durable.can_defer_rows()
+        self.rows.bytes() == 0 && self.durable.can_defer_rows()
+    }
+
+    fn unflushed_bytes(&self) -> usize {
+        self.rows.bytes() + self.durable.keyspace().changed_row_bytes()
     }
 
     fn is_removing_rows(&self) -> bool {
@@ -628,6 +634,10 @@ impl CacheStore {
             Some(Applied::Other(answer)) => Some(answer),
         };
 
+        if self.durable.keyspace().is_journal_full() && self.rows.has_room() {
+            self.rows.take_from(&mut self.durable);
+            cx.request_flush(FlushPriority::Urgent);
+        }
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }

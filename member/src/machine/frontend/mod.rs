@@ -314,6 +314,7 @@ impl Frontend {
                     pipeline.on_rejected(turn, id, why);
                 }
             }
+            ToPipeline::Congested(is_congested) => pipeline.pacer.set_paused(is_congested),
             ToPipeline::Early(id) => pipeline.on_early(id),
             ToPipeline::Resend(resend) => pipeline.on_resend(&resend),
             ToPipeline::Role(role) => pipeline.on_role(turn, role),

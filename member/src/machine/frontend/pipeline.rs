@@ -59,7 +59,7 @@ pub(super) struct Pipeline {
     /// The earliest time for the next request to open the session. Zero means immediately.
     open_at: Nanos,
     pub(super) window: Window,
-    pacer: Pacer,
+    pub(super) pacer: Pacer,
     /// The commands that are applied, but that their store responds to later, by sequence number. They leave the
     /// window, where one slow response would hold back the acknowledgement of all later commands.
     deferred: BTreeMap<u64, WaitingCall>,

@@ -14,8 +14,11 @@
 //!
 //! A flush that is due only by the clock is postponed while its overhead is high, as when thousands of partitions each
 //! have one new record. So the rows that flushes add grow with the bytes, and not with partitions times seconds.
+//!
+//! Changes pile up behind a slow flush, and take memory. So as this backlog grows, the member first holds back its
+//! clients' bulk writes, and then stops applying. Both end with the flush.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use triune_transport::{GroupId, Nanos};
 
@@ -44,8 +47,10 @@ pub(super) struct Flusher {
     planned_at: Nanos,
     /// The most urgent request since the last flush.
     urgency: Urgency,
-    /// The groups for the next flush.
-    dirty: BTreeSet<GroupId>,
+    /// The groups for the next flush, each with the most memory that its stores have reported for their rows.
+    dirty: BTreeMap<GroupId, usize>,
+    /// The sum of that memory.
+    row_bytes: usize,
     /// Log bytes applied since the last flush.
     bytes: usize,
     /// When the next flush is due, if one is planned.
@@ -68,7 +73,8 @@ impl Flusher {
             postponed_every: limits.postponed_flush_every,
             planned_at: Nanos::ZERO,
             urgency: Urgency::Deferred,
-            dirty: BTreeSet::new(),
+            dirty: BTreeMap::new(),
+            row_bytes: 0,
             bytes: 0,
             due: None,
             in_flight: Vec::new(),
@@ -79,7 +85,11 @@ impl Flusher {
     /// Consumes the group's request for a flush, if it has one.
     pub(super) fn schedule(&mut self, now: Nanos, group: &mut Group) {
         let Some(urgency) = group.flush.requested.take() else { return };
-        self.dirty.insert(group.id);
+        // A store reports less while another thread has its state. Only the end of a flush may end an overload.
+        let counted_bytes = self.dirty.entry(group.id).or_default();
+        let new_bytes = group.stores.unflushed_bytes().saturating_sub(*counted_bytes);
+        *counted_bytes += new_bytes;
+        self.row_bytes += new_bytes;
         self.bytes += std::mem::take(&mut group.flush.applied_bytes);
         // `hasten` only moves a planned flush, so plan one with an infinite deadline first.
         if self.due.is_none() {
@@ -126,10 +136,11 @@ impl Flusher {
         }
         self.due = None;
         self.bytes = 0;
+        self.row_bytes = 0;
         self.urgency = Urgency::Deferred;
 
         let mut flush = Flush { file: self.file, batches: Vec::new() };
-        for id in std::mem::take(&mut self.dirty) {
+        for id in std::mem::take(&mut self.dirty).into_keys() {
             let Some(group) = groups.get_mut(&id) else { continue };
             if let Some(rows) = group.take_rows() {
                 flush.batches.push((id, rows));
@@ -147,7 +158,7 @@ impl Flusher {
 
     /// Returns when the planned flush has waited long enough for its overhead, unless it has enough bytes for it.
     fn worthwhile_at(&self, groups: &BTreeMap<GroupId, Group>) -> Nanos {
-        let dirty = self.dirty.iter().filter_map(|id| groups.get(id));
+        let dirty = self.dirty.keys().filter_map(|id| groups.get(id));
         let overhead = dirty.map(|group| group.stores.flush_overhead()).sum::<Option<usize>>().unwrap_or(0);
         if self.bytes / EFFICIENT_BYTES_EACH >= overhead {
             return Nanos::ZERO;
@@ -162,19 +173,30 @@ impl Flusher {
         std::mem::take(&mut self.in_flight)
     }
 
-    /// Whether so many changes wait behind the flush in flight that applying more would risk running out of memory.
-    pub(super) const fn is_overloaded(&self) -> bool {
-        !self.in_flight.is_empty() && self.bytes / WAITING_FLUSHES_MAX > self.bytes_max
+    /// Whether the backlog is so large that bulk writes must wait, to leave the rest of its limit to small ones.
+    pub(super) fn is_congested(&self) -> bool {
+        self.backlog_bytes() / CONGESTED_FLUSHES > self.bytes_max
+    }
+
+    /// Whether the backlog is so large that applying more would risk running out of memory.
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.backlog_bytes() / WAITING_FLUSHES_MAX > self.bytes_max
     }
 
     pub(super) const fn is_disk_full(&self) -> bool {
         self.retry_at.is_some()
     }
+
+    /// The size of the changes that wait behind the flush in flight: as entries or as rows, whichever is more.
+    fn backlog_bytes(&self) -> usize {
+        if self.in_flight.is_empty() { 0 } else { self.bytes.max(self.row_bytes) }
+    }
 }
 
-/// The changes that may wait behind a flush, in multiples of `bytes_max`: by default 128 MiB. The queue slows its
-/// producers before that, so a leader rarely gets here.
+/// The changes that may wait behind a flush, in multiples of `bytes_max`: by default 128 MiB.
 const WAITING_FLUSHES_MAX: usize = 8;
+/// The backlog at which bulk writes wait, in the same unit. Those that are under way fit into the difference.
+const CONGESTED_FLUSHES: usize = 7;
 /// With this many bytes for each unit of overhead, waiting for more would hardly save rows.
 const EFFICIENT_BYTES_EACH: usize = 32 << 10;
 const FULL_DISK_PAUSE: Nanos = Nanos::from_millis(500);

@@ -27,7 +27,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
 use super::data_log::Owner;
-use super::queues::{KeepLog, STALL_MIN, ToGroup, ToReplica, ToReplicator, ToState, Turn};
+use super::queues::{KeepLog, STALL_MIN, ToGroup, ToPipeline, ToReplica, ToReplicator, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, RequestError, StoreFile};
 use crate::store::list::{StoreList, StoredState};
 use crate::store::{FlushOutcome, Notice, Setup};
@@ -67,6 +67,8 @@ pub(super) struct State {
     first_file: Flusher,
     /// The flushes of the data groups.
     shared_file: Flusher,
+    /// The groups whose bulk writes wait for the end of a flush.
+    congested: BTreeSet<GroupId>,
     /// The log has found the disk full.
     log_full: bool,
     /// The log or a store file has found the disk full.
@@ -105,6 +107,7 @@ impl State {
             needs_turn: false,
             first_file: Flusher::new(StoreFile::First, limits),
             shared_file: Flusher::new(StoreFile::Shared, limits),
+            congested: BTreeSet::new(),
             log_full: false,
             disk_full: false,
             roster: Roster::default(),
@@ -424,8 +427,12 @@ impl State {
     ///
     /// The replica delivers a bounded amount beyond the last report. Withholding it stops a group from applying faster
     /// than this member's disk can write, which a quorum of faster members would otherwise cause.
-    fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
+    /// Before it comes to that, the group's pipeline holds back bulk writes.
+    fn report_applied(&mut self, turn: &mut Turn<'_>, id: GroupId) {
         let flusher = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file };
+        if flusher.is_congested() && self.congested.insert(id) {
+            turn.push_pipeline(id, ToPipeline::Congested(true));
+        }
         if !self.is_mid_entry() && !flusher.is_overloaded() {
             let applied = &self.group(id).applied;
             turn.push_replica(id, ToReplica::Applied { upto: applied.position.index, stamp_ms: applied.stamp_ms });
@@ -461,11 +468,15 @@ impl State {
         let was_overloaded = self.flusher(file).is_overloaded();
         let mut groups = self.flusher(file).finish(turn.now, outcome);
         groups.retain(|id| self.groups.contains_key(id));
+        for id in self.congested.extract_if(.., |id| (*id == FIRST_GROUP) == (file == StoreFile::First)) {
+            turn.push_pipeline(id, ToPipeline::Congested(false));
+        }
         // `report_applied` sent nothing while too many changes waited for this flush. The replicas need those reports
         // to continue.
         if was_overloaded {
-            for group in self.groups.values() {
-                self.report_applied(turn, group.id);
+            let ids: Vec<_> = self.groups.keys().copied().collect();
+            for id in ids {
+                self.report_applied(turn, id);
             }
         }
         groups

@@ -118,6 +118,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
     fn stripe(&self) -> Stripe;
     fn can_defer_flush(&self) -> bool;
+    fn unflushed_bytes(&self) -> usize;
     fn flush_overhead(&self) -> Option<usize>;
     fn is_removing_rows(&self) -> bool;
 
@@ -260,6 +261,10 @@ impl<E: Engine> Instance for E {
 
     fn can_defer_flush(&self) -> bool {
         (E::CAPABILITIES.can_defer_flush)(self)
+    }
+
+    fn unflushed_bytes(&self) -> usize {
+        (E::CAPABILITIES.unflushed_bytes)(self)
     }
 
     fn flush_overhead(&self) -> Option<usize> {

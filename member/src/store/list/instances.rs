@@ -253,6 +253,10 @@ impl Stores {
         self.find(store).is_ok_and(Instance::can_defer_flush)
     }
 
+    pub(crate) fn unflushed_bytes(&self) -> usize {
+        self.all().map(Instance::unflushed_bytes).sum()
+    }
+
     pub(crate) fn flush_overhead(&self) -> Option<usize> {
         self.all().map(Instance::flush_overhead).sum()
     }

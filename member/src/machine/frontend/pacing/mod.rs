@@ -17,6 +17,8 @@
 //! 2. A lane without a command in flight releases one, whatever its size.
 //! 3. Each store has its own lane, so its commands do not wait for the backlog of another store.
 //! 4. Commands that do not complete stop a lane only for a limited time. They may be lost, or wait for a lock.
+//! 5. The state file can be slower than the log. While too many changes wait for it, the pacer is paused, and rule 2
+//!    does not apply.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -32,6 +34,7 @@ pub(super) struct Pacer {
     limits: BulkLimits,
     budget_bytes: usize,
     target: Target,
+    is_paused: bool,
     /// The lane of each store that has had a bulk command, by the store's ID.
     lanes: BTreeMap<u32, Lane>,
 }
@@ -93,7 +96,7 @@ struct Period {
 impl Pacer {
     pub(super) fn new(limits: BulkLimits) -> Self {
         let budget_bytes = INITIAL_BUDGETS * limits.budget_bytes_min;
-        Self { limits, budget_bytes, target: Target::default(), lanes: BTreeMap::new() }
+        Self { limits, budget_bytes, target: Target::default(), is_paused: false, lanes: BTreeMap::new() }
     }
 
     /// Queues a command until [`Self::release`] returns it.
@@ -101,12 +104,21 @@ impl Pacer {
         self.lanes.entry(command.store).or_default().held.insert(command.seq, command.bytes);
     }
 
+    /// Stops or resumes the release of commands (rule 5).
+    pub(super) const fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
     pub(super) fn can_release(&self) -> bool {
-        self.lanes.values().any(|lane| !lane.held.is_empty() && lane.in_flight_bytes < self.budget_bytes)
+        let is_ready = |lane: &Lane| !lane.held.is_empty() && lane.in_flight_bytes < self.budget_bytes;
+        !self.is_paused && self.lanes.values().any(is_ready)
     }
 
     /// Returns the sequence number of a held command that fits into the budget, and counts it as in flight.
     pub(super) fn release(&mut self, now: Nanos) -> Option<u64> {
+        if self.is_paused {
+            return None;
+        }
         self.lanes.values_mut().find_map(|lane| lane.release(now, self.budget_bytes))
     }
 

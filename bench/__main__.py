@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 NAMES = (
-    "apps busy-links commit durable etcd failover figures freeing kafka mixed orders pipeline restart scale security "
-    "slow-disk source startup threads"
+    "apps busy-links commit durable etcd failover figures freeing kafka mixed orders pauses pipeline restart scale "
+    "security slow-disk source startup threads"
 )
 
 

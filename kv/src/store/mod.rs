@@ -169,8 +169,8 @@ impl Engine for KvStore {
         }
     }
 
-    fn install(&mut self, _: &mut Context<Self>, Stored(store): Stored) {
-        self.store = store;
+    fn install(&mut self, cx: &mut Context<Self>, Stored(store): Stored) {
+        cx.discard(std::mem::replace(&mut self.store, store));
         self.store.set_cache_bytes_max(self.cache_bytes_max);
         self.flush_in_flight = None;
         self.watches.hub.resync(&self.store);

@@ -60,6 +60,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Builds the store from what `load` has read.
     fn new(stored: Self::Stored, settings: &Self::Settings, setup: &Setup) -> Self;
     /// Replaces the state with a snapshot's. Deferred responses are still expected. Rows in flight are invalid.
+    /// Pass a large old state to [`Context::discard`].
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
 
     /// Applies an operation. The `branch` is `Failure` if a compare of this or another store in the entry has failed. In an
@@ -345,6 +346,7 @@ pub enum Effect<A, O, V, I> {
     Flush(FlushPriority),
     Chain(u64),
     Offload(Job<I>),
+    Discard(Job<()>),
     Publish(Bytes),
 }
 
@@ -392,6 +394,11 @@ impl<E: Engine> Context<E> {
     /// Nothing waits for it at a shutdown.
     pub fn offload(&mut self, work: impl FnOnce() -> E::Input + Send + 'static) {
         self.effects.push(Effect::Offload(Job::new(work)));
+    }
+
+    /// Drops `value` on another thread. Freeing millions of allocations would be a long turn.
+    pub fn discard(&mut self, value: impl Send + 'static) {
+        self.effects.push(Effect::Discard(Job::new(move || drop(value))));
     }
 
     /// Requests an early flush, even if no entry is applied.

@@ -184,6 +184,30 @@ fn an_installed_snapshot_is_followed_by_a_flush() {
     assert!(c.flush_bytes(follower) > 0 && c.member(follower).position() == installed);
 }
 
+#[test]
+fn the_turn_that_installs_a_snapshot_does_not_free_the_old_keys() {
+    const KEYS: u64 = 2_000;
+    let mut c = Cluster::with(3, MemberLimits::default(), 400);
+    c.settle();
+    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+    c.call(leader, cache_write((0..KEYS).map(|n| format!("SET {n} v\n")).collect())).unwrap();
+    for n in 0..KEYS {
+        c.call(leader, put(&n.to_string(), "v")).unwrap();
+    }
+    c.run_for(Nanos::from_secs(10));
+    c.stop(follower);
+    for _ in 0..20 {
+        c.call(leader, put("k", "v")).unwrap();
+    }
+    c.run_for(Nanos::from_secs(5));
+    c.start(follower);
+    c.nodes[follower].work.turn_frees_max = 0;
+    c.run_until(|c| c.nodes[follower].installs == 1);
+    c.settle();
+    let frees = c.nodes[follower].work.turn_frees_max;
+    assert!(frees < KEYS / 2, "one turn has freed {frees} allocations");
+}
+
 /// A physical compaction is answered only after a flush.
 fn compact(revision: i64) -> Call {
     Call::write(kv::Op::Compact(CompactOp { revision, physical: true }))

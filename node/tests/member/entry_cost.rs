@@ -21,6 +21,8 @@ pub(super) struct Work {
     pub(super) bytes: u64,
     /// The most that one turn has added to `bytes`.
     pub(super) turn_bytes_max: u64,
+    /// The most allocations that one turn has freed.
+    pub(super) turn_frees_max: u64,
 }
 
 const PUTS: u64 = 200;
@@ -88,7 +90,13 @@ pub(super) fn allocated_bytes() -> u64 {
     ALLOCATED_BYTES.get()
 }
 
+/// The allocations that this thread has freed so far.
+pub(super) fn frees() -> u64 {
+    FREES.get()
+}
+
 thread_local! {
+    static FREES: Cell<u64> = const { Cell::new(0) };
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
     static ALLOCATED_BYTES: Cell<u64> = const { Cell::new(0) };
 }
@@ -108,6 +116,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        FREES.set(FREES.get() + 1);
         // SAFETY: the caller keeps the contract of `dealloc`.
         unsafe { System.dealloc(at, layout) }
     }

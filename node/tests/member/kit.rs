@@ -23,7 +23,7 @@ use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
 use crate::counter::Counter;
-use crate::entry_cost::{Work, allocated_bytes, allocations};
+use crate::entry_cost::{Work, allocated_bytes, allocations, frees};
 use crate::typed::{Reply, StoreLimits, read_call};
 
 pub(super) type Answered = (Header, Result<Reply, RequestError>);
@@ -399,6 +399,7 @@ impl Cluster {
         if let Some(member) = node.member.as_mut() {
             let allocations_before = allocations();
             let bytes_before = allocated_bytes();
+            let frees_before = frees();
             member.step(now, input, &mut out);
             node.work.early_writes += u64::from(member.has_postponed_work());
             member.idle(now, &mut out);
@@ -408,6 +409,7 @@ impl Cluster {
             let bytes = allocated_bytes() - bytes_before;
             node.work.bytes += bytes;
             node.work.turn_bytes_max = node.work.turn_bytes_max.max(bytes);
+            node.work.turn_frees_max = node.work.turn_frees_max.max(frees() - frees_before);
         }
         self.execute(n, out);
     }

@@ -248,11 +248,10 @@ impl Engine for CacheStore {
     fn install(&mut self, cx: &mut Context<Self>, Stored { durable, prepared, rows }: Stored) {
         self.durable.reclaim();
         self.gate.bypassed();
-        self.durable = *durable;
+        cx.discard((mem::replace(&mut self.durable, *durable), mem::take(&mut self.rows)));
         self.prepared = prepared;
         self.notify_locks_released(cx);
         self.background.install(rows);
-        self.rows = TakenRows::default();
         cx.emit(Event::Installed);
         self.announce(cx);
     }

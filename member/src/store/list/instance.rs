@@ -53,6 +53,7 @@ impl Outbox {
             Effect::Flush(priority) => Effect::Flush(priority),
             Effect::Chain(result) => Effect::Chain(result),
             Effect::Publish(gossip) => Effect::Publish(gossip),
+            Effect::Discard(job) => Effect::Discard(job),
             Effect::Offload(job) => Effect::Offload(job.map(Input::new::<E>)),
         }));
     }

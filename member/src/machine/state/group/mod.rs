@@ -37,7 +37,7 @@ use crate::limits::LoggedLimits;
 use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToPipeline, ToReplica, Turn};
 use crate::random::mix;
 use crate::store::list::{Outbox, StoreList, StoredState, Stores};
-use crate::store::{Effect, FlushPriority, Notice, Setup};
+use crate::store::{Effect, FlushPriority, Input, Notice, Setup};
 use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
@@ -306,6 +306,9 @@ impl Group {
                 Effect::Flush(FlushPriority::Background) => self.flush.request(Urgency::Early),
                 Effect::Flush(FlushPriority::IfEfficient) => self.flush.request(Urgency::EarlyIfEfficient),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
+                Effect::Discard(job) => {
+                    turn.output(Output::Offload { group: self.id, job: job.map(|()| Input::ignored()) });
+                }
                 // Only a data group has a replica ID in `moving`.
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {
                     turn.queues.frontend.push_back(ToFrontend::Report(self.id, GossipUpdate::Published(gossip)));

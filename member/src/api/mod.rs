@@ -286,7 +286,7 @@ pub enum Output {
     /// Run this on another thread, then send its result as [`Request::Resume`].
     Offload { group: GroupId, job: Job<Input> },
     /// Commit these rows on another thread, then send [`Request::Flushed`] or [`Request::FlushRejected`].
-    Flush(Flush),
+    Flush(PlannedFlush),
     /// Execute this after all earlier flushes, then send [`Request::Snapshot`].
     Snapshot { group: GroupId, op: SnapshotOp },
     /// Open the rows of this data group, or create them, after all earlier outputs for the state files. Then send
@@ -374,6 +374,28 @@ pub struct Flush {
     pub file: StoreFile,
     /// What each group has changed since its last durable flush.
     pub batches: Vec<(GroupId, StoreBatch)>,
+}
+
+/// A [`Flush`] that is not yet merged with the rows that a full disk has rejected before.
+#[derive(Debug)]
+pub struct PlannedFlush {
+    pub(crate) flush: Flush,
+    /// Only groups of `flush` are listed.
+    pub(crate) rejected: BTreeMap<GroupId, StoreBatch>,
+}
+
+impl PlannedFlush {
+    /// Returns the rows to commit. After a rejection this sorts them all, so it belongs on the thread that commits.
+    #[must_use]
+    pub fn merge(self) -> Flush {
+        let Self { mut flush, mut rejected } = self;
+        for (group, batch) in &mut flush.batches {
+            if let Some(earlier) = rejected.remove(group) {
+                *batch = earlier.followed_by(std::mem::take(batch));
+            }
+        }
+        flush
+    }
 }
 
 /// A file that holds the rows of groups.

@@ -40,7 +40,7 @@ use super::scrub::Scrub;
 use super::settings::Settings;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
-use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
+use crate::api::{FIRST_GROUP, Flush, PlannedFlush, Request, StoreFile};
 use crate::error::StateError;
 use crate::handle::clock::wall_ms;
 use crate::handle::{FileJob, FileJobs, Port, View};
@@ -58,7 +58,7 @@ const TICK: Duration = Duration::from_millis(200);
 /// Work for the store thread.
 #[derive(Debug)]
 pub(super) enum Job {
-    Flush(Flush),
+    Flush(PlannedFlush),
     /// Take, read, write, install or drop a snapshot.
     Snapshot {
         group: GroupId,
@@ -313,11 +313,14 @@ impl Worker {
     /// Does a job, and returns the response for the member, if there is one yet.
     fn execute(&mut self, job: Job) -> Option<Request> {
         match job {
-            Job::Flush(flush) => Some(match self.commit(&flush) {
-                Ok(()) => Request::Flushed(flush.file),
-                Err(error) if error.is_full() => Request::FlushRejected(flush),
-                Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
-            }),
+            Job::Flush(planned) => {
+                let flush = planned.merge();
+                Some(match self.commit(&flush) {
+                    Ok(()) => Request::Flushed(flush.file),
+                    Err(error) if error.is_full() => Request::FlushRejected(flush),
+                    Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
+                })
+            }
             Job::Snapshot { group, op } => self.snapshot(group, op),
             Job::Open(group) => {
                 let rows = self.files.add(group).cloned();

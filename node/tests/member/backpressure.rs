@@ -85,6 +85,21 @@ fn no_turn_encodes_the_backlog_of_the_cache_behind_a_slow_flush() {
     }
 }
 
+#[test]
+fn no_turn_copies_the_rows_that_a_full_disk_has_rejected() {
+    const ROWS: u64 = 10_000;
+    let mut c = Cluster::ready(1);
+    c.hold_flushes = true;
+    c.call(0, cache_write((0..ROWS).map(|n| format!("SET {n} v\n")).collect())).unwrap();
+    c.run_until(|c| c.held_flushes() == 1);
+    c.nodes[0].work.turn_bytes_max = 0;
+    c.reject_flush(0);
+    c.run_until(|c| c.held_flushes() == 1);
+    assert!(c.flush_bytes(0) as u64 > ROWS);
+    let turn_bytes = c.nodes[0].work.turn_bytes_max;
+    assert!(turn_bytes < 8 * ROWS, "one turn has allocated {turn_bytes} bytes");
+}
+
 /// One member, whose flush does not end.
 fn behind_a_slow_flush(limits: MemberLimits) -> Cluster {
     let mut c = Cluster::with(1, limits, 2_000);

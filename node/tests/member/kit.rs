@@ -509,8 +509,10 @@ impl Cluster {
                 resend.retain(|id| !node.departed.contains(&id));
                 inputs.push(MachineInput::Request(Request::Resend(resend)));
             }
-            Output::Flush(flush) if self.hold_flushes && flush.file == StoreFile::First => self.held.push((n, flush)),
-            Output::Flush(flush) => inputs.push(MachineInput::Request(node.disk.files.commit(flush))),
+            Output::Flush(planned) => match planned.merge() {
+                flush if self.hold_flushes && flush.file == StoreFile::First => self.held.push((n, flush)),
+                flush => inputs.push(MachineInput::Request(node.disk.files.commit(flush))),
+            },
             Output::Snapshot { group, op } => {
                 let request = node.disk.files.snapshot(group, op);
                 let is_install = matches!(request, Some(Request::Snapshot { state: Some(_), .. }));

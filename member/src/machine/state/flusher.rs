@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use triune_transport::{GroupId, Nanos};
 
 use super::group::{Group, Urgency};
-use crate::api::{Flush, StoreFile};
+use crate::api::{Flush, PlannedFlush, StoreFile};
 use crate::machine::config::MemberLimits;
 use crate::store::FlushOutcome;
 
@@ -123,7 +123,7 @@ impl Flusher {
     }
 
     /// Returns a flush if one is due.
-    pub(super) fn poll(&mut self, now: Nanos, groups: &mut BTreeMap<GroupId, Group>) -> Option<Flush> {
+    pub(super) fn poll(&mut self, now: Nanos, groups: &mut BTreeMap<GroupId, Group>) -> Option<PlannedFlush> {
         if self.next_deadline()? > now {
             return None;
         }
@@ -140,10 +140,12 @@ impl Flusher {
         self.urgency = Urgency::Deferred;
 
         let mut flush = Flush { file: self.file, batches: Vec::new() };
+        let mut rejected = BTreeMap::new();
         for id in std::mem::take(&mut self.dirty).into_keys() {
             let Some(group) = groups.get_mut(&id) else { continue };
             if let Some(rows) = group.take_rows() {
                 flush.batches.push((id, rows));
+                rejected.extend(group.flush.rejected.take().map(|rows| (id, rows)));
             }
         }
         if flush.batches.is_empty() {
@@ -153,7 +155,7 @@ impl Flusher {
             return None;
         }
         self.in_flight = flush.batches.iter().map(|(id, _)| *id).collect();
-        Some(flush)
+        Some(PlannedFlush { flush, rejected })
     }
 
     /// Returns when the planned flush has waited long enough for its overhead, unless it has enough bytes for it.

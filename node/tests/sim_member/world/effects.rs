@@ -212,8 +212,8 @@ impl Simulation {
                 let input = MachineInput::Request(Request::Resend(resend));
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
-            Output::Flush(flush) => {
-                self.nodes[n].jobs.push_back(Job::Flush(flush));
+            Output::Flush(planned) => {
+                self.nodes[n].jobs.push_back(Job::Flush(planned.merge()));
                 self.plan_job(n);
             }
             Output::Snapshot { group, op } => {

@@ -33,8 +33,8 @@ pub(crate) struct FlushState {
     pub(crate) durable: Index,
     /// The index of the flush in flight.
     in_flight: Option<Index>,
-    /// The rows of a flush that found the disk full.
-    rejected: Option<StoreBatch>,
+    /// The rows of a flush that found the disk full. The file's `Flusher` takes them together with the next rows.
+    pub(crate) rejected: Option<StoreBatch>,
     /// The replica waits for a snapshot at or above this index.
     snapshot_wanted: Option<Index>,
     /// Whether the host is replacing the rows with a snapshot.
@@ -97,10 +97,7 @@ impl Group {
         batch.ops.extend(self.sessions.take_changes().into_iter().map(|(key, row)| (SESSION_TABLE, key, row)));
         assert!(self.flush.in_flight.is_none(), "one flush is in flight at a time");
         self.flush.in_flight = Some(index);
-        Some(match self.flush.rejected.take() {
-            Some(rejected) => rejected.followed_by(batch),
-            None => batch,
-        })
+        Some(batch)
     }
 
     pub(in super::super) fn on_flushed(&mut self, turn: &mut Turn<'_>, keep: KeepLog) {

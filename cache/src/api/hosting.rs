@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, Consistency, Output, Reply, Request, RequestError, WaitPolicy};
+use triune_member::api::{Call, Consistency, Output, Pacing, Reply, Request, RequestError, WaitPolicy};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
@@ -107,8 +107,9 @@ impl DurableCall {
         };
         // A short batch may hold the writes of many connections. While it was held, it would delay them all, and the
         // disconnect of one would cancel the writes of the others.
-        let skips_pacing = matches!(&request, DurableRequest::Write(batch) if batch.commands.len() <= BATCH_BYTES_MAX);
-        let wait = WaitPolicy { skips_pacing, leader_epoch, ..WaitPolicy::default() };
+        let is_short = matches!(&request, DurableRequest::Write(batch) if batch.commands.len() <= BATCH_BYTES_MAX);
+        let pacing = if is_short { Pacing::Never } else { Pacing::Always };
+        let wait = WaitPolicy { pacing, leader_epoch, ..WaitPolicy::default() };
         let is_txn = matches!(request, DurableRequest::Txn(_));
         let writes = request.writes();
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
@@ -141,6 +142,15 @@ impl DurableCall {
             DurableRequest::InTerm(..) => unreachable!("a request has one term"),
         };
         (durable, call.in_group(group))
+    }
+
+    /// States that the request has the commands of only one connection, so that holding it back delays no other.
+    ///
+    /// A long pipeline arrives in short batches. Unless these wait for a slow state file, all clients must.
+    pub fn set_unshared(&mut self) {
+        if self.wait.pacing == Pacing::Never {
+            self.wait.pacing = Pacing::IfCongested;
+        }
     }
 
     /// Handles the result of the last call. Returns the request's result, or another call to make.

@@ -103,13 +103,24 @@ pub struct WaitPolicy {
     pub timeout: Option<Nanos>,
     /// Fails the call with [`RequestError::NoLeader`] if there is no leader when it arrives.
     pub require_leader: bool,
-    /// Treats a write as a small one whatever its size, so that it never waits behind a backlog of bulk writes. This is
-    /// for a write that merges the small writes of many clients.
-    pub skips_pacing: bool,
+    /// When a large write waits at this member, so that small ones can pass it.
+    pub pacing: Pacing,
     /// Fails the call with [`RequestError::NotLeader`] unless this member leads its group in this epoch. A write then
     /// never goes to a later leader, and has an unknown outcome if the epoch ends first. This is for a call on behalf of
     /// another member's client, whose disconnect this member cannot see. It is served during a shutdown too.
     pub leader_epoch: Option<u64>,
+}
+
+/// When a write of 8 KiB or more is held back. A smaller one never is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pacing {
+    /// While the log or the state file has a backlog.
+    #[default]
+    Always,
+    /// Only while the state file is so far behind that the member would soon stop applying.
+    IfCongested,
+    /// For a write that merges the small writes of many clients.
+    Never,
 }
 
 /// Which writes a read must see.

@@ -3,7 +3,7 @@
 use triune_cache::internal::{Batch, store as cache};
 use triune_kv::internal::mvcc::CompactOp;
 use triune_kv::internal::store as kv;
-use triune_member::api::{Call, WaitPolicy};
+use triune_member::api::{Call, Pacing, WaitPolicy};
 use triune_member::store::Resources as _;
 use triune_member::testing::MemberLimits;
 use triune_mq::RawRecord;
@@ -19,7 +19,7 @@ fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
     c.settle();
     c.hold_flushes = true;
     let value = "x".repeat(1 << 20);
-    let wait = WaitPolicy { skips_pacing: true, ..WaitPolicy::default() };
+    let wait = WaitPolicy { pacing: Pacing::Never, ..WaitPolicy::default() };
     let waiting = (0..80).find_map(|_| {
         let id = c.ask_with(0, put("k", &value), wait);
         c.run_for(Nanos::from_millis(10));
@@ -40,13 +40,19 @@ fn bulk_writes_wait_behind_a_slow_flush_while_small_ones_continue() {
         (!c.nodes[0].answers.contains_key(&id)).then_some(id)
     });
     let waiting = waiting.expect("twelve flushes' worth of bulk writes were applied");
+    let [pipeline, merged] = [Pacing::IfCongested, Pacing::Never].map(|pacing| {
+        c.ask_with(0, cache_write(format!("SET k {value}\n")), WaitPolicy { pacing, ..WaitPolicy::default() })
+    });
+    c.answer(0, merged).1.unwrap();
     for _ in 0..20 {
         c.call(0, put("small", "v")).unwrap();
         c.run_for(Nanos::from_millis(100));
     }
-    assert!(!c.nodes[0].answers.contains_key(&waiting));
+    assert!([waiting, pipeline].iter().all(|id| !c.nodes[0].answers.contains_key(id)));
     c.release_flushes();
-    c.answer(0, waiting).1.unwrap();
+    for id in [waiting, pipeline] {
+        c.answer(0, id).1.unwrap();
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Bulk writes wait at their member for their turn, and small writes pass them.
 
-use triune_member::api::{Call, RequestError, RequestId, WaitPolicy};
+use triune_member::api::{Call, Pacing, RequestError, RequestId, WaitPolicy};
 use triune_member::testing::{BulkLimits, MemberLimits};
 use triune_transport::Nanos;
 
@@ -52,13 +52,15 @@ fn a_small_write_passes_a_backlog_that_still_fills_the_links() {
 
 #[test]
 fn a_write_that_skips_pacing_passes_the_backlog_of_its_own_store() {
-    let mut c = cluster(1);
-    let n = c.leader().unwrap();
-    let backlog = [(); 5].map(|()| ask_bulk(&mut c, n, "bulk"));
-    let wait = WaitPolicy { skips_pacing: true, ..WaitPolicy::default() };
-    let merged = c.ask_with(n, put("merged", &"v".repeat(BULK_BYTES)), wait);
-    c.answer(n, merged).1.unwrap();
-    assert!(!c.nodes[n].answers.contains_key(&backlog[2]));
+    for pacing in [Pacing::Never, Pacing::IfCongested] {
+        let mut c = cluster(1);
+        let n = c.leader().unwrap();
+        let backlog = [(); 5].map(|()| ask_bulk(&mut c, n, "bulk"));
+        let wait = WaitPolicy { pacing, ..WaitPolicy::default() };
+        let merged = c.ask_with(n, put("merged", &"v".repeat(BULK_BYTES)), wait);
+        c.answer(n, merged).1.unwrap();
+        assert!(!c.nodes[n].answers.contains_key(&backlog[2]), "{pacing:?}");
+    }
 }
 
 #[test]

@@ -213,9 +213,10 @@ impl EventLoop {
                 }
             }
             Effect::Durable(call, group, request) => {
+                let connections = self.redis.server.borrow().callers_of(call).count();
+                let result = durable::call(Arc::clone(&self.member_client), group, request, connections);
                 // `disconnect_signal_of` lets the member see whether the client has disconnected. It then stops
                 // retrying the write.
-                let result = durable::call(Arc::clone(&self.member_client), group, request);
                 let result = self.redis.disconnect_signal_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
                 self.calls.insert(call, task);

@@ -32,7 +32,7 @@ impl Clock for Host {
 
 impl ScriptHost for Host {
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
-        let call = durable::call(Arc::clone(&self.member_client), group, request);
+        let call = durable::call(Arc::clone(&self.member_client), group, request, 0);
         Handle::current().block_on(async {
             tokio::select! {
                 result = call => result,

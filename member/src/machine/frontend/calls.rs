@@ -12,7 +12,7 @@ use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};
 use crate::api::{
-    AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Reply, RequestError, RequestId, Status, Timeline,
+    AlarmAction, Call, Consistency, DiskLevel, FIRST_GROUP, Pacing, Reply, RequestError, RequestId, Status, Timeline,
     WaitPolicy,
 };
 use crate::format::command::{ControlOp, Probe};
@@ -62,7 +62,7 @@ impl Frontend {
                 }
                 // `admit` consumes the operations, and its errors take precedence over a lack of space.
                 let space = self.check_space(group, &ops);
-                let command = self.admit(now, caller, ops, principal.as_ref())?;
+                let command = self.admit(now, caller, group, ops, principal.as_ref())?;
                 space?;
                 self.enqueue(group, command, previous)?;
             }
@@ -320,6 +320,7 @@ impl Frontend {
         &mut self,
         now: Nanos,
         caller: Caller,
+        group: GroupId,
         mut ops: Ops,
         by: Option<&Principal>,
     ) -> Result<Pending, RequestError> {
@@ -368,7 +369,12 @@ impl Frontend {
             self.housekeeping.needs_alarm = true;
             return Err(RequestError::NoSpace);
         }
-        let is_held = !caller.wait.skips_pacing && pending.command.bytes() >= limits.bulk.write_bytes_min;
+        let is_bulk = pending.command.bytes() >= limits.bulk.write_bytes_min;
+        let is_held = match caller.wait.pacing {
+            Pacing::Always => is_bulk,
+            Pacing::IfCongested => is_bulk && self.pipeline(group).pacer.is_paused(),
+            Pacing::Never => false,
+        };
         Ok(Pending { is_held, received_at: now, decided_in: caller.wait.leader_epoch.map(Epoch), ..pending })
     }
 

@@ -109,6 +109,10 @@ impl Pacer {
         self.is_paused = is_paused;
     }
 
+    pub(super) const fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
     pub(super) fn can_release(&self) -> bool {
         let is_ready = |lane: &Lane| !lane.held.is_empty() && lane.in_flight_bytes < self.budget_bytes;
         !self.is_paused && self.lanes.values().any(is_ready)

@@ -104,10 +104,12 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
     measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
     measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
 
+    let taken_bytes_max = host.settings().memory.buffer_bytes(Limits::default().taken_bytes_max);
     host.add_store::<CacheStore>(Limits {
         turn_budget: Budget(20_000_000),
         policy: settings.maxmemory_policy,
         maxmemory,
+        taken_bytes_max,
     });
     host.add_store::<CacheDecisions>(());
     host.reserve_request_bytes(settings.request_bytes_max);

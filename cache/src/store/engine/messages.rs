@@ -164,11 +164,14 @@ pub struct Limits {
     pub policy: Policy,
     /// The limit on this member's keys, or 0 for none. While all keys are in group 0, each write states the one that counts.
     pub maxmemory: u64,
+    /// The memory for rows that are encoded ahead of their flush. Default 256 MiB, which is twice the backlog at which a
+    /// member with ample memory stops applying.
+    pub taken_bytes_max: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { turn_budget: Budget::UNLIMITED, policy: Policy::default(), maxmemory: 0 }
+        Self { turn_budget: Budget::UNLIMITED, policy: Policy::default(), maxmemory: 0, taken_bytes_max: 256 << 20 }
     }
 }
 

@@ -240,7 +240,7 @@ impl Engine for CacheStore {
             has_job: false,
             offloaded_stats: Stats::default(),
             tracker: None,
-            rows: TakenRows::default(),
+            rows: TakenRows::new(limits.taken_bytes_max),
             reads: VecDeque::new(),
         }
     }
@@ -248,7 +248,7 @@ impl Engine for CacheStore {
     fn install(&mut self, cx: &mut Context<Self>, Stored { durable, prepared, rows }: Stored) {
         self.durable.reclaim();
         self.gate.bypassed();
-        cx.discard((mem::replace(&mut self.durable, *durable), mem::take(&mut self.rows)));
+        cx.discard((mem::replace(&mut self.durable, *durable), self.rows.take()));
         self.prepared = prepared;
         self.notify_locks_released(cx);
         self.background.install(rows);
@@ -389,7 +389,7 @@ impl Resumable for CacheStore {
         if let Some(work) = self.work.take() {
             self.offloaded_stats = self.stats();
             let durable = mem::take(&mut self.durable);
-            let rows = mem::take(&mut self.rows);
+            let rows = self.rows.take();
             Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
             self.has_job = true;
         }
@@ -500,6 +500,7 @@ impl LocalWork for CacheStore {
 impl Persistence for CacheStore {
     fn unload(&mut self) {
         self.durable.unload();
+        drop(self.rows.take());
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {

@@ -13,14 +13,24 @@ use super::TABLE;
 use crate::store::durable::Durable;
 
 /// If a key repeats, its last row counts.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct TakenRows {
     batch: StoreBatch,
     /// The memory of the rows.
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl TakenRows {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { batch: StoreBatch::default(), bytes: 0, bytes_max }
+    }
+
+    /// Returns the rows, and leaves none.
+    pub(super) fn take(&mut self) -> Self {
+        mem::replace(self, Self::new(self.bytes_max))
+    }
+
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -30,7 +40,7 @@ impl TakenRows {
     /// The member slows its writers long before this is false. But it still applies the entries that are under way, and a
     /// short entry can change many rows. Those changes are left in the journal, which lists each key only once.
     pub(super) const fn has_room(&self) -> bool {
-        self.bytes < BYTES_MAX
+        self.bytes < self.bytes_max
     }
 
     /// Adds the rows that have changed since they were last taken.
@@ -43,7 +53,7 @@ impl TakenRows {
 
     /// Moves the rows into a flush that has none of their table yet.
     pub(super) fn move_to(&mut self, flush: &mut StoreBatch) {
-        let mut ops = mem::take(self).batch.ops;
+        let mut ops = self.take().batch.ops;
         // The order of different tables is irrelevant, so the shorter list is the one that is copied.
         if ops.len() > flush.ops.len() {
             mem::swap(&mut ops, &mut flush.ops);
@@ -52,6 +62,4 @@ impl TakenRows {
     }
 }
 
-/// Twice the backlog at which the member stops applying.
-const BYTES_MAX: usize = 256 << 20;
 const ROW_OVERHEAD: usize = size_of::<(Table, Bytes, Option<Bytes>)>();

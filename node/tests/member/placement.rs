@@ -299,3 +299,20 @@ fn a_write_to_a_data_group_costs_as_many_frames_among_100_members_as_among_9() {
     println!("{few} and {many} frames for 100 writes; idle, {idle_bytes} B/s for each peer");
     assert!(many == few && idle_bytes <= 2_000);
 }
+
+#[test]
+fn a_restarted_member_soon_knows_the_leaders_of_the_groups_that_it_does_not_have() {
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 5, zones: 0, data: 1 });
+    let hosts = holders(c, FIRST_DATA_GROUP);
+    let outsider = (0..5).find(|n| !hosts.contains(n) && Some(*n) != c.leader()).unwrap();
+    // The restarts fall into different parts of the second between two rounds of gossip.
+    for _ in 0..4 {
+        c.run_for(Nanos::from_millis(1_200));
+        c.stop(outsider);
+        c.start(outsider);
+        c.run_for(Nanos::from_millis(50));
+        let answer = c.call(outsider, Call::Placement);
+        let Ok(Reply::Other(api::Reply::Placement(status))) = answer else { panic!("{answer:?}") };
+        assert!(status.groups.iter().skip(1).all(|group| group.leader.is_some()), "{status:?}");
+    }
+}

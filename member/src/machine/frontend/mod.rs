@@ -231,6 +231,8 @@ impl Frontend {
                 self.links.insert(peer, turn.now);
                 // A peer whose binary is too old for this cluster version stops when it gets this frame.
                 turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
+                // Until the next gossip, the peer would know no leader of the groups in which it has no replica.
+                self.gossip.repeat_at = None;
             }
             ToFrontend::Link { peer, up: false } => {
                 self.links.remove(&peer);

@@ -122,9 +122,9 @@ crate::settings! {
         protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
         /// Reads that the leader serves under its lease, which relies on --consensus-clock-drift-max: cache-lease (only
         /// those of the cache), lease (all) or read-index (none)
-        read: ReadMode = read_mode, local("consensus.read", "consensus-read", "cache-lease").named("MODE");
+        read: ReadMode = read_mode, shared("consensus.read", "consensus-read", "cache-lease").named("MODE");
         /// Maximum clock drift rate that leader leases tolerate
-        drift_ppm: u32 = drift, local("consensus.clock_drift_max", "consensus-clock-drift-max", "1%").named("PERCENT");
+        drift_ppm: u32 = drift, shared("consensus.clock_drift_max", "consensus-clock-drift-max", "1%").named("PERCENT");
         /// Interval between heartbeats
         heartbeat_interval: Duration = positive_duration,
             shared("consensus.heartbeat_interval", "consensus-heartbeat-interval", "100ms").named("DURATION");
@@ -143,7 +143,7 @@ crate::settings! {
         replace_after: Duration = replace_after,
             shared("consensus.replace_after", "consensus-replace-after", "5m").named("DURATION");
         /// Maximum size of the log retained for lagging followers; a follower further behind receives a snapshot. Capped
-        /// at an eighth of the disk and a quarter of the memory budget
+        /// at an eighth of the disk and a quarter of the memory budget. 0 retains nothing; an archive needs at least 1MiB
         log_bytes_max: u64 = size,
             local("consensus.log_retention_size", "consensus-log-retention-size", "512MiB").named("SIZE");
         /// How long the log is retained for lagging followers; an entry is deleted within three times this period

@@ -45,6 +45,12 @@ impl TakenRows {
 
     /// Adds the rows that have changed since they were last taken.
     pub(super) fn take_from(&mut self, durable: &mut Durable) {
+        if durable.keyspace().is_journal_full() {
+            // More portions may follow, and a list that grows would copy all earlier ones in one turn. The pages of the
+            // spare capacity are not touched, so they take no memory.
+            let rows_max = self.bytes_max / ROW_OVERHEAD;
+            self.batch.ops.reserve_exact(rows_max.saturating_sub(self.batch.ops.len()));
+        }
         durable.take_rows(|key, value| {
             self.bytes += ROW_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len);
             self.batch.ops.push((TABLE, key, value));

@@ -1,0 +1,3 @@
+//! The simulator program.
+
+pub mod timeline;

@@ -45,9 +45,12 @@ impl TakenRows {
 
     /// Adds the rows that have changed since they were last taken.
     pub(super) fn take_from(&mut self, durable: &mut Durable) {
+        let may_get_more = durable.keyspace().is_journal_full();
         durable.take_rows(|key, value| {
-            self.bytes += ROW_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len);
-            self.batch.ops.push((TABLE, key, value));
+            if may_get_more {
+                self.reserve();
+            }
+            self.push(key, value);
         });
     }
 
@@ -60,6 +63,49 @@ impl TakenRows {
         }
         flush.ops.append(&mut ops);
     }
+
+    /// Grows a full list in one step, to the rows of their present mean size that fit into `bytes_max`.
+    ///
+    /// A list that doubles would copy all earlier portions in one turn. The spare capacity counts against the member's
+    /// memory budget, so it is not sized for the smallest possible rows.
+    fn reserve(&mut self) {
+        let ops = &mut self.batch.ops;
+        if ops.len() == ops.capacity() && ops.len() >= SAMPLE_ROWS {
+            let mean_bytes = self.bytes / ops.len();
+            ops.reserve(self.bytes_max.saturating_sub(self.bytes) / mean_bytes);
+        }
+    }
+
+    fn push(&mut self, key: Bytes, value: Option<Bytes>) {
+        self.bytes += ROW_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len);
+        self.batch.ops.push((TABLE, key, value));
+    }
 }
 
 const ROW_OVERHEAD: usize = size_of::<(Table, Bytes, Option<Bytes>)>();
+/// The number of rows from which their mean size is trusted.
+const SAMPLE_ROWS: usize = 1_024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_is_never_copied_and_has_little_spare_capacity() {
+        for value_bytes in [0, 100, 2_000] {
+            let value = Bytes::from(vec![0; value_bytes]);
+            let mut rows = TakenRows::new(8 << 20);
+            let mut copied_rows = 0;
+            while rows.bytes() + ROW_OVERHEAD + value_bytes <= rows.bytes_max {
+                let capacity = rows.batch.ops.capacity();
+                rows.reserve();
+                rows.push(Bytes::new(), Some(value.clone()));
+                if rows.batch.ops.capacity() != capacity {
+                    copied_rows += capacity;
+                }
+            }
+            assert!(copied_rows < 2 * SAMPLE_ROWS, "{copied_rows} rows of {value_bytes} bytes were copied");
+            assert_eq!(rows.batch.ops.capacity(), rows.batch.ops.len());
+        }
+    }
+}

@@ -47,7 +47,7 @@ from subprocess import DEVNULL, STDOUT, Popen
 
 from support import HOST, install
 from support.binary import triune_binary
-from support.brokers import BULK, LARGE, SMALL, Brokers, Topic, kafka_broker, warm_up
+from support.brokers import BULK, LARGE, SMALL, Brokers, Topic, install_load, kafka_broker, warm_up
 from support.processes import in_turn, log, output, stored_bytes, until
 
 RUNS, SECONDS = int(os.getenv("RUNS", 5)), float(os.getenv("SECONDS_EACH", 1.5))
@@ -269,8 +269,9 @@ def print_ratios():
 if __name__ == "__main__":
     if unknown := set(ROWS) - set(COMPARISONS):
         sys.exit(f"unknown rows: {' '.join(unknown)}; the rows are: {' '.join(COMPARISONS)}")
-    if missing := [tool for tool in ("cc", "kcat", "java") if not shutil.which(tool)]:
+    if missing := [tool for tool in ("cc", "java") if not shutil.which(tool)]:
         sys.exit(f"missing programs: {' '.join(missing)}")
+    install_load()
     binary, jars = triune_binary(), install.kafka()
     out = Path(os.getenv("OUT") or tempfile.mkdtemp(prefix="triune-bench."))
     out.mkdir(parents=True, exist_ok=True)

@@ -48,7 +48,7 @@ CLUSTER_SIZES = [int(size) for size in os.getenv("MEMBERS", "3").split()]
 ROWS = os.getenv("ROWS", "put-64 get-64 txn-64 put-256 get-256 txn-256 put-1 get-1 watch-16").split()
 RESUMED_KEYS = 100_000
 SIDES = ETCD, TRIUNE = "etcd", "Triune"
-LOG_BENCHMARK = "cargo bench --quiet -p triune-storage --features file --bench group_commit".split()
+LOG_BENCHMARK = "cargo bench --quiet -p triune-storage --bench group_commit".split()
 
 # The targets of `speed`, as ratios to etcd.
 RATE_MIN = {

@@ -9,6 +9,8 @@
 mod alerts;
 #[path = "house/markdown.rs"]
 mod markdown;
+#[path = "house/packages.rs"]
+mod packages;
 #[path = "house/settings.rs"]
 mod settings;
 

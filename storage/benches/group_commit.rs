@@ -3,7 +3,7 @@
 //! notified: `fsync = always`). It waits for all of them, so that both sides sync the same batches, whatever the
 //! scheduler does. It writes through the log, or, as the ceiling, the same number of bytes in one bare write on a
 //! preallocated file. Rounds of both alternate in one run; the table gives medians.
-//! `cargo bench -p triune-storage --features file --bench group_commit`
+//! `cargo bench -p triune-storage --bench group_commit`
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs, reason = "a bench fails by panicking and prints")]
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,5 @@
 //! Atomic commit: the machines alone, and commits per second of each protocol through the driver, over links in
 //! memory, with logs in memory and on disk.
-//!
-//! `cargo bench -p triune-txn --all-features --bench commit`
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a bench")]
 

@@ -2,7 +2,7 @@
 //! and over TCP between processes, and two PostgreSQL servers with `PREPARE TRANSACTION`.
 //!
 //! ```text
-//! cargo bench -p triune-txn --features driver --bench load -- [--seconds 5] [--clients 1,16,64] [--rows mem,tcp] [--postgres P1,P2]
+//! cargo bench -p triune-txn --bench load -- [--seconds 5] [--clients 1,16,64] [--rows mem,tcp] [--postgres P1,P2]
 //! ```
 //! Each client has its own account in both stores, so there is no lock contention. An account moves by one in each
 //! store. For PostgreSQL (trusted TCP connections to database `postgres` as user `postgres`, table `account` created

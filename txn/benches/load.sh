@@ -28,4 +28,4 @@ for n in 1 2; do
         start >/dev/null
     ports+=("$port")
 done
-cargo bench -p triune-txn --features driver --bench load -- --postgres "${ports[0]},${ports[1]}" "$@"
+cargo bench -p triune-txn --bench load -- --postgres "${ports[0]},${ports[1]}" "$@"

@@ -1,64 +1,70 @@
-//! A replicated, Redis-compatible cache that runs inside your program.
+//! A replicated cache within your own program. It speaks Redis' protocol.
 //!
-//! **Start at `add`**. It adds the cache to a member and returns a `Client`, whose `Cache<T>` has
-//! `get`, `set`, `remove` and `get_or_load`. `listen` opens a port for Redis clients. The README has a whole program.
+//! [`add`] adds the cache to a [member](member::host::Host), and returns its [`Client`]:
 //!
-//! The pure state machines below the server are in `testing` (feature `testing`), for tests, fuzzers and simulators.
+//! ```no_run
+//! use std::time::Duration;
 //!
-//! # Concepts
+//! use triune_cache::listener::Listeners;
+//! use triune_cache::member::host::{Host, Settings};
+//! use triune_cache::member::transport::tcp::TcpNetwork;
 //!
-//! Hash slots are assigned to groups, and every key is replicated through its group's log. The group's leader also runs
-//! scripts and relays pub/sub messages.
+//! # async fn query_name(id: u64) -> std::io::Result<String> { Ok(format!("user {id}")) }
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! // To survive a failure, list three members here, and run one on each machine.
+//! let mut host = Host::open(Settings::new("a", "data/a", &[("a", "127.0.0.1:7201")])).await?;
+//! let listeners = Listeners::new(&mut host, Default::default());
+//! let client = triune_cache::add(&mut host, &listeners, &Default::default())?;
+//! let member = host.start(TcpNetwork::new("127.0.0.1:7201".parse()?)).ready().await?;
 //!
-//! A connection stays on the member that accepted it. That member sends a `Batch` of commands either to the log, or as
-//! a **job** to the leader, over a reliable, ordered **link**. An error reply means that a command did not run. If the
-//! outcome of a write is unknown (in doubt), the connection is closed instead.
+//! let names = client.cache::<String>("name:").ttl(Duration::from_secs(60));
+//! // One caller in the cluster runs the query, and the others wait for its result.
+//! let name = names.get_or_load(7, async || query_name(7).await).await?;
+//! println!("hello, {name}");
+//! // After a change in the database:
+//! names.remove(7).await?;
+//! member.stop().await;
+//! # Ok(())
+//! # }
+//! ```
 //!
-//! The server is a pure state machine. Its shell, `service` or the simulator, does the I/O.
-//!
-//! # Reading order
-//!
-//! Each directory uses only those above it, and its `mod.rs` lists what it holds.
-//!
-//! | directory | contents |
+//! | to | read |
 //! |---|---|
-//! | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values and RDB |
-//! | `store/` | a keyspace that is driven by a log, and its transactions |
-//! | `messages/` | the types that the directories below exchange, within a member and between members |
-//! | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
-//! | `leader/` | what a group's leader serves outside the log: pub/sub, script scheduling, slot migration |
-//! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
-//! | `client/` | the typed client |
-//! | `migrate/` | import from Redis or Valkey, and export |
+//! | get, set and remove values | [`Cache`], and [`ErrorKind`] for what a failure means |
+//! | load a value without stampedes or stale results | [`Cache::get_or_load`] |
+//! | send other Redis commands | [`Client::connect`] |
+//! | open a port for Redis clients | [`listen`], or [`listen_on`] for Redis Cluster |
+//! | limit the memory, and evict | [`config::Settings`] and [`Policy`] |
+//! | import from Redis or Valkey, or export | [`migrate`] |
 //!
-//! To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
-//! `WATCH` and persistence follow from the keyspace's methods.
+//! # Guarantees
+//! Any member serves every call, and a read sees every write that any member has acknowledged. A write is acknowledged
+//! when a majority has it on disk. By default nothing is evicted, so give your values a TTL or choose a policy.
 //!
-//! # Differences from Redis 8.8
-//!
-//! `tests/keyspace/differential.rs` compares replies with a real server byte for byte. These differences are intended:
-//!
-//! - `INCRBYFLOAT` and `HINCRBYFLOAT` add in decimal, so every member gets the same digits. Redis uses the platform's
-//!   `long double`: on x86 it shows rounding errors from the 19th digit on.
-//! - `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` with a negative count return at most 2²⁰ elements and 512 MiB.
-//! - A score of `-0` is stored as `0`. Redis does that only in small sorted sets.
-//! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` starts at
-//!   0, not at 5, and `OBJECT IDLETIME` can be 8 seconds too low.
-//! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
-//! - The result of `SORT` is at most 512 MiB.
-//! - A string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
-//!   commands that add data fail with OOM.
-//! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
-//! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
-//! - Trimming a stream with `~` may keep a different number of entries. Unless it stops at its `LIMIT`, those beyond the
-//!   threshold are fewer than `stream-node-max-entries`, and total less than 4 KiB.
-//! - The names of consumer groups and consumers are at most 1,024 bytes. A change to a group also fails a
-//!   `WATCH` on its stream.
-//! - A set has no order unless it is a small one of integers. A hash keeps its order when its fields get TTLs.
-//! - A field that has expired counts as missing in `HSET` and `HDEL`, as in Valkey.
-//! - `LSET` rejects every index that is out of range.
-//! - A condition such as `IFEQ` always needs the permission to read the key.
-//! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
+//! The default feature `lua` adds scripts and functions. It needs a C compiler.
+
+// Hash slots are assigned to groups, and every key is replicated through its group's log. The group's leader also runs
+// scripts and relays pub/sub messages.
+//
+// A connection stays on the member that accepted it. That member sends a `Batch` of commands either to the log, or as
+// a "job" to the leader, over a reliable, ordered "link". An error reply means that a command did not run. If the
+// outcome of a write is unknown (in doubt), the connection is closed instead.
+//
+// The server is a pure state machine. Its shell, `service` or the simulator, does the I/O.
+//
+// Read the directories in this order. Each uses only those above it, and its `mod.rs` lists what it holds.
+//
+// | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values and RDB |
+// | `store/` | a keyspace that is driven by a log, and its transactions |
+// | `messages/` | the types that the directories below exchange, within a member and between members |
+// | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
+// | `leader/` | what a group's leader serves outside the log: pub/sub, script scheduling, slot migration |
+// | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
+// | `client/` | the typed client |
+// | `migrate/` | import from Redis or Valkey, and export |
+//
+// To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
+// `WATCH` and persistence follow from the keyspace's methods.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "only `testing` exports some items"))]

@@ -1,54 +1,62 @@
 //! Raft, Multi-Paxos and Zab as pure state machines behind one trait, with one driver.
 //!
-//! Use this crate to replicate a state machine over unreliable disks and networks, without depending on one algorithm,
-//! runtime or storage engine.
+//! [`Hosted`](driver::Hosted) replicates your state machine, an [`App`](replica::App). It adds a log on disk, snapshots
+//! and membership changes. Each of three processes runs this at its first start:
 //!
-//! It does not include a key-value store, a network or a disk format. See `triune-transport` and `triune-storage`.
+//! ```no_run
+//! use std::error::Error;
+//! use std::sync::Arc;
 //!
-//! Start with `driver::Hosted` (feature `driver`): a complete replica with a log on disk, snapshots and membership
-//! changes. The README has an example.
+//! use triune_consensus::driver::{Hosted, HostedConfig, Start};
+//! use triune_consensus::raft::Raft;
+//! use triune_consensus::replica::App;
+//! use triune_transport::NodeId;
+//! use triune_transport::tcp::{TcpConfig, TcpTransport};
 //!
-//! The protocols also run without it. Here are three replicas connected by a loop,
-//! with instant writes and a reliable network:
-//!
-//! ```
-//! # #[cfg(feature = "raft")] {
-//! use triune_consensus::{Config, Configuration, Effect, Effects, Input, Protocol, Recovered, Role, raft::Raft};
-//! use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
-//!
-//! let ids = [1, 2, 3].map(NodeId);
-//! let formed = || Recovered { formed: Some(Configuration::of(ids)), ..Recovered::default() };
-//! let config = |id: NodeId| Config::new(GroupId(0), id, 7 + id.0);
-//! let mut replicas = ids.map(|id| Raft::recover(config(id), Nanos::ZERO, formed()).unwrap());
-//! let mut inputs = std::collections::VecDeque::from([(ids[0], Input::Timeout)]);
-//! while let Some((at, input)) = inputs.pop_front() {
-//!     let mut out = Effects::default();
-//!     replicas[at.0 as usize - 1].step(Nanos::from_secs(3), input, &mut out);
-//!     for effect in out.drain() {
-//!         match effect {
-//!             Effect::Persist(batch) => inputs.push_front((at, Input::Persisted(batch.seq))),
-//!             Effect::Send { to, msg, .. } => inputs.push_back((to, Input::Message { from: at, link: LinkSession(1), msg })),
-//!             _ => {}
-//!         }
+//! async fn run(id: NodeId, counter: impl App<Query = (), QueryResult = u64>) -> Result<(), Box<dyn Error>> {
+//!     let voters = [1, 2, 3].map(NodeId);
+//!     let addr = |id: NodeId| format!("127.0.0.1:{}", 7100 + id.0);
+//!     let transport = TcpTransport::bind(TcpConfig { listen: addr(id).parse()?, ..TcpConfig::new(id) }).await?;
+//!     for peer in voters {
+//!         transport.set_peer(peer, addr(peer));
 //!     }
+//!
+//!     let config = HostedConfig::new(id, Start::Bootstrap(voters.into()));
+//!     let replica = Hosted::<Raft, _>::open(format!("data/{id}"), config, counter, Arc::new(transport)).await?;
+//!     if replica.leader().await? == id {
+//!         replica.propose("add 5").await?;
+//!     }
+//!     println!("{}", replica.read(()).await?);
+//!     Ok(replica.stopped().await?)
 //! }
-//! assert_eq!(replicas[0].view().role, Role::Leader);
-//! # }
 //! ```
 //!
-//! **Duties of the application**, if it runs replicas itself rather than with the driver:
-//! 1. Recover each replica from its disk: [`Recovered`].
-//! 2. Read `now` after dequeuing the input, then call [`Protocol::step`].
-//! 3. Execute effects in order, each only after the write in its `after` field is durable. [`Gate`] does this.
-//! 4. Call with [`Input::Timeout`] at [`Protocol::next_deadline`].
-//! 5. After a failed write, step with [`Input::IoFailed`] and stop the replica. Never retry a sync.
+//! | to | read |
+//! |---|---|
+//! | write the state machine | [`replica::App`]; `examples/counter.rs` is a whole program |
+//! | choose a protocol | [`raft`], [`paxos`], [`zab`] |
+//! | restart a replica, or add one | [`driver::Start`], [`Hosted::change`](driver::Hosted::change) |
+//! | keep your own state, snapshots and requests | [`Machine`] and [`BufferedReplica`], run by [`driver::Driver`] |
+//! | use your own threads, network and disk | [`Protocol`] |
 //!
-//! **Guarantees.** All replicas apply commands in the same order. An acknowledged command survives the failure of a
-//! minority and a power loss on all members. Reads are linearizable on any replica. **Limits.** Progress needs a
-//! quorum. A proposal that got no response may still be applied.
+//! The network is that of `triune-transport`, and the log that of `triune-storage`. For writes on any member and a
+//! state on disk, use `triune-member`.
+//!
+//! # Guarantees
+//! All replicas apply commands in the same order. An acknowledged command survives the failure of a minority and a
+//! power loss on all members. Reads are linearizable on any replica. Progress needs a quorum, and a proposal that got
+//! no response may still be applied.
+//!
+//! # Features
+//! Each protocol is a feature, and only `raft` is a default. The example needs `driver`, and `tcp` of
+//! `triune-transport`.
 
 // On macOS, the driver reads its clock through libc.
 #![cfg_attr(not(target_os = "macos"), forbid(unsafe_code))]
+#![cfg_attr(
+    not(all(feature = "driver", feature = "paxos", feature = "raft", feature = "zab")),
+    allow(rustdoc::broken_intra_doc_links, reason = "links to optional modules")
+)]
 
 mod buffered_replica;
 mod config;

@@ -15,6 +15,46 @@ use crate::{Config, ConfigChange, Effects, Input, RecoverError, Recovered, View,
 ///
 /// It owns no file, socket, thread or clock. Time comes from `now` and randomness from [`Config::boot`]. All I/O is
 /// returned as effects. Exhaustive search needs `Clone`.
+///
+/// # Duties of the caller
+/// The driver does all of this.
+///
+/// 1. Recover each replica from its disk: [`Recovered`].
+/// 2. Read `now` after dequeuing the input, then call [`Self::step`].
+/// 3. Execute effects in order, each only after the write in its `after` field is durable. [`Gate`](crate::Gate)
+///    does this.
+/// 4. Call with [`Input::Timeout`] at [`Self::next_deadline`].
+/// 5. After a failed write, step with [`Input::IoFailed`] and stop the replica. Never retry a sync.
+///
+/// # Example
+/// Three replicas connected by a loop, with instant writes and a reliable network:
+///
+/// ```
+/// # #[cfg(feature = "raft")] {
+/// use triune_consensus::{Config, Configuration, Effect, Effects, Input, Protocol, Recovered, Role, raft::Raft};
+/// use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
+///
+/// let ids = [1, 2, 3].map(NodeId);
+/// let formed = || Recovered { formed: Some(Configuration::of(ids)), ..Recovered::default() };
+/// let config = |id: NodeId| Config::new(GroupId(0), id, 7 + id.0);
+/// let mut replicas = ids.map(|id| Raft::recover(config(id), Nanos::ZERO, formed()).unwrap());
+/// let mut inputs = std::collections::VecDeque::from([(ids[0], Input::Timeout)]);
+/// while let Some((at, input)) = inputs.pop_front() {
+///     let mut out = Effects::default();
+///     replicas[at.0 as usize - 1].step(Nanos::from_secs(3), input, &mut out);
+///     for effect in out.drain() {
+///         match effect {
+///             Effect::Persist(batch) => inputs.push_front((at, Input::Persisted(batch.seq))),
+///             Effect::Send { to, msg, .. } => {
+///                 inputs.push_back((to, Input::Message { from: at, link: LinkSession(1), msg }));
+///             }
+///             _ => {}
+///         }
+///     }
+/// }
+/// assert_eq!(replicas[0].view().role, Role::Leader);
+/// # }
+/// ```
 pub trait Protocol: Sized + Clone {
     /// The messages that replicas exchange.
     type Msg: Wire;

@@ -1,5 +1,28 @@
 //! A read-only web console that shows the whole cluster from any member.
 //!
+//! `triune-node` adds a [`Console`] to each member, and serves it. A program that assembles a member with all three
+//! stores itself calls [`Console::add`], and serves the [routes](Console::routes) on an HTTP port:
+//!
+//! ```no_run
+//! use std::error::Error;
+//!
+//! use triune_console::Console;
+//! use triune_listener::{Listeners, Protocol, http};
+//! use triune_member::host::Host;
+//!
+//! const HTTP: Protocol = Protocol::http("console", &["http/1.1"]);
+//!
+//! async fn serve(host: &mut Host, listeners: &Listeners, console: &Console) -> Result<(), Box<dyn Error>> {
+//!     let port = listeners.bind("127.0.0.1:8379".parse()?, HTTP, listeners.fixed_limit(64, HTTP)).await?;
+//!     host.serve(http::serve(port, console.routes(), host.closing()));
+//!     Ok(())
+//! }
+//! ```
+//!
+//! [`Console::cluster`] returns what the first page shows. The console is not a time series database: for more than an
+//! hour, scrape the metrics.
+//!
+//! # How it works
 //! ```text
 //! each member:       its status, every 2 s ─▶ Recorder: an hour of rates and percentiles, and events ─▶ Report
 //! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, admin API
@@ -11,9 +34,6 @@
 //! 3. Each store checks a user's permissions as it does on its own port.
 //! 4. Stored bytes reach a page only as escaped text, and the content security policy forbids inline scripts.
 //! 5. A request for a page does a bounded amount of work. A longer search is a series of requests.
-//!
-//! Add a [`Console`] to a member that has all three stores, and serve its [routes](Console::routes) on an HTTP port. It is not
-//! a time series database: for more than an hour, scrape the metrics.
 
 mod alerts;
 mod archive;

@@ -1,19 +1,42 @@
-//! A replicated key-value store that speaks etcd v3: revisions, ranges, transactions, leases, watches and compaction.
+//! A replicated key-value store within your own program, with watches, locks and leader election. It speaks etcd v3.
 //!
-//! Start at `add`, which adds the store to a member and returns its `Client`. The client has typed keys, watches, locks
-//! and elections. `listen` also opens a port for etcd's clients.
+//! [`add`] adds the store to a [member](member::host::Host), and returns its [`Client`]:
 //!
-//! The README has a whole program.
+//! ```no_run
+//! use triune_kv::listener::Listeners;
+//! use triune_kv::member::host::{Host, Settings};
+//! use triune_kv::member::transport::tcp::TcpNetwork;
+//!
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! // To survive a failure, list three members here, and run one on each machine.
+//! let mut host = Host::open(Settings::new("a", "data/a", &[("a", "127.0.0.1:7101")])).await?;
+//! let listeners = Listeners::new(&mut host, Default::default());
+//! let client = triune_kv::add(&mut host, &listeners, &Default::default())?;
+//! let member = host.start(TcpNetwork::new("127.0.0.1:7101".parse()?)).ready().await?;
+//!
+//! let stock = client.kv::<u32>("stock/");
+//! stock.put("tea", &3).await?;
+//! if let Some(entry) = stock.get("tea").await? {
+//!     stock.put("tea", &(entry.value - 1)).if_unchanged(&entry).await?;
+//! }
+//! member.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | to | read |
+//! |---|---|
+//! | read, list and watch keys | [`Kv`], and [`ErrorKind`] for what a failure means |
+//! | write on a condition | [`Write`] |
+//! | take a lock, or elect a leader | [`Client::lock`], [`Client::campaign`] |
+//! | use the rest of etcd's API | [`Client::channel`] and [`pb`] |
+//! | open a port for etcd's clients | [`listen`] |
+//! | change the quota or the retention of history | [`config::Settings`] |
 //!
 //! # Guarantees
-//! Responses, errors, digest, quota bytes and hash depend only on the log, not on crashes or on when a member writes to
-//! its disk (`mvcc/tests/model.rs`). The disk holds the state after exactly one index. A watch receives every event in
-//! its range once and in order, or learns the oldest available revision; a revision is split only on request
-//! (`mvcc/tests/watch.rs`). The hash matches etcd's for the same history (`mvcc/tests/edge_cases.rs`).
-//!
-//! # Limits
-//! Members write to their disks and remove compacted rows at different times. The watches of a stream are not ordered
-//! relative to each other.
+//! Any member serves every call. Reads are linearizable, and a write is acknowledged when a majority has it on disk. A
+//! watch receives every event in its range once and in order, or learns that a compaction has removed some. The watches
+//! of one stream are not ordered relative to each other.
 
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 

@@ -1,9 +1,33 @@
-//! What the client ports of a member share: accepting connections within limits, TLS, logins, protected pages, the
-//! records of requests, the audit log and the metrics.
+//! Accepts and authenticates the clients of a member: connection limits, TLS, logins, the audit log and the metrics.
 //!
-//! A store's crate supplies the protocol. It binds its port through [`Listeners`], and gets each connection together
-//! with its [`Client`].
+//! You supply the protocol. Bind its port through [`Listeners`], and get each connection together with its [`Client`]:
 //!
+//! ```no_run
+//! use tokio::io::AsyncWriteExt as _;
+//! use triune_listener::{Client, Listeners, Protocol};
+//! use triune_member::host::Host;
+//!
+//! const HELLO: Protocol = Protocol::binary("hello");
+//!
+//! async fn listen(host: &mut Host) -> Result<(), Box<dyn std::error::Error>> {
+//!     let listeners = Listeners::new(host, Default::default());
+//!     let port = listeners.bind("127.0.0.1:7400".parse()?, HELLO, listeners.fixed_limit(100, HELLO)).await?;
+//!     host.serve(port.serve(host.closing(), async |mut stream, client: Client| {
+//!         let _gone = stream.write_all(format!("hello, {}\n", client.remote).as_bytes()).await;
+//!     }));
+//!     Ok(())
+//! }
+//! ```
+//!
+//! | to | read |
+//! |---|---|
+//! | configure all ports of a member | [`Settings`] and [`tls`] |
+//! | check passwords and tokens | [`login`] |
+//! | serve pages that need a login | [`http`] |
+//! | record requests, and read the audit log | [`requests`] |
+//! | export metrics | [`Exporter`] |
+//!
+//! # Guarantees
 //! ```text
 //! socket ─ limits of the port and the member ─ TLS handshake ─ your protocol ─ login ─ calls to the member
 //! ```

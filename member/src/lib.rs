@@ -1,8 +1,43 @@
 //! A member of a cluster: it replicates the stores that you give it, without depending on their types.
 //!
-//! A store defines how an operation changes its state. The member does the rest: it forms the cluster, sends each write
-//! to the leader and applies it exactly once, serves linearizable reads, writes the state to disk, brings lagging
-//! members up to date, changes the membership, and keeps users and their permissions.
+//! A [`PlainStore`](store::PlainStore) defines how an operation changes its rows, and a [`PlainHandle`] calls it on any
+//! member. This test starts three members:
+//!
+//! ```no_run
+//! use triune_member::host::LocalCluster;
+//! use triune_member::store::{PlainStore, RowError, Rows};
+//!
+//! struct Sum;
+//!
+//! impl PlainStore for Sum {
+//!     type Op = u64;
+//!     type Query = ();
+//!     type Reply = u64;
+//!     type Error = RowError;
+//!
+//!     fn apply(rows: &mut Rows, amount: u64) -> Result<u64, RowError> {
+//!         let sum = Self::read(rows, ())? + amount;
+//!         rows.insert_json("sum", &sum)?;
+//!         Ok(sum)
+//!     }
+//!
+//!     fn read(rows: &Rows, (): ()) -> Result<u64, RowError> {
+//!         Ok(rows.get_json("sum")?.unwrap_or(0))
+//!     }
+//! }
+//!
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = LocalCluster::start(async |host| Ok(host.add_plain_store::<Sum>())).await?;
+//! cluster.client(0).write(5).await?;
+//! assert_eq!(cluster.client(1).read(()).await?, 5);
+//! cluster.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The member does the rest: it forms the cluster, sends each write to the leader and applies it exactly once, serves
+//! linearizable reads, writes the state to disk, brings lagging members up to date, changes the membership, and keeps
+//! users and their permissions.
 //!
 //! ```text
 //! your code ─ Handle, MemberClient ─▶ Member ◀─ host: data directory, log, state files, transport
@@ -11,8 +46,8 @@
 //! ```
 //! | to | read |
 //! |---|---|
-//! | write a store | [`store::PlainStore`] and `examples/map.rs`; for more, [`store`] |
-//! | run a member | [`host`] |
+//! | write a store that does not fit into memory, or has timers or events | [`store`] |
+//! | run a member in each process of a real cluster | [`host`] |
 //! | call it | [`Handle`] for one store, [`MemberClient`] with [`calls`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
 //! | back it up, archive its logs, restore it, or run a standby | [`recovery`] |

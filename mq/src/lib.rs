@@ -1,22 +1,53 @@
-//! A durable, ordered message queue with Kafka's data model.
+//! A replicated, durable and ordered message queue within your own program. It speaks Kafka's protocol.
 //!
-//! It has topics, partitions, idempotent producers, transactions, consumer groups and share groups. It holds records as
-//! Kafka's [`Batch`]es, byte for byte. [`wire`] is the codec of the Kafka protocol.
+//! [`add`] adds the queue to a [member](member::host::Host), and returns its [`Client`]:
 //!
-//! **Start at `add`.** It adds the queue to a member and returns a `Client`, whose `Topic` sends
-//! records and starts a `Consumer` or a `Worker`. `listen` also serves Kafka clients. The README starts a cluster.
+//! ```no_run
+//! use triune_mq::listener::Listeners;
+//! use triune_mq::member::host::{Host, Settings};
+//! use triune_mq::member::transport::tcp::TcpNetwork;
 //!
-//! The state machines behind them are in `testing`, which needs the feature of that name.
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! // To survive a failure, list three members here, and run one on each machine.
+//! let mut host = Host::open(Settings::new("a", "data/a", &[("a", "127.0.0.1:7301")])).await?;
+//! let listeners = Listeners::new(&mut host, Default::default());
+//! let client = triune_mq::add(&mut host, &listeners, &Default::default())?;
+//! let member = host.start(TcpNetwork::new("127.0.0.1:7301".parse()?)).ready().await?;
 //!
-//! # Differences from Kafka's design
+//! let paid = client.topic::<u64>("paid");
+//! paid.send(&1999).key("order-7").await?;
+//! let mut mailer = paid.consumer("mailer").await?;
+//! if let Some(record) = mailer.next().await.transpose()? {
+//!     println!("mail a receipt for {} cents", record.value()?);
+//!     record.commit().await?;
+//! }
+//! member.stop().await;
+//! # Ok(())
+//! # }
+//! ```
 //!
-//! - Many partitions share one replicated log, a **group**. Group 0 also owns the topic table. It is unrelated to
-//!   consumer groups and share groups.
-//! - A topic's partitions share its segment files. The unit of storage is a **chunk**: consecutive batches of one
-//!   partition, with a checksum. All other state consists of **rows** in an ordered key-value store.
-//! - Tiered storage uploads objects to a **bucket**. An **extent** is one partition's part of an object.
-//! - Replicated state expires by **log time**, the monotonic clock in the log's entries. Record timestamps use
-//!   wall-clock time.
+//! | to | read |
+//! |---|---|
+//! | create a topic, and send records | [`Topic`], and [`ErrorKind`] for what a failure means |
+//! | read each partition in order | [`Consumer`] |
+//! | distribute single jobs, with retries and dead letters | [`Worker`] and [`Job`] |
+//! | change the settings of a topic, a consumer group or the queue | [`Topic::set`], [`ConsumerGroup::set`], [`config::Settings`] |
+//! | open a port for Kafka's clients | [`listen`] |
+//! | encode Kafka's requests and records yourself | [`wire`], [`Batch`] |
+//!
+//! # Guarantees
+//! A send completes when a majority has the record on disk, and a failover never stores it twice. A consumer gets each
+//! record at least once, in the order of its partition. Partitions are not ordered relative to each other.
+
+// The private modules hold records as Kafka's batches, byte for byte. Their design and terms differ from Kafka's:
+//
+// - Many partitions share one replicated log, a "group". Group 0 also owns the topic table. It is unrelated to
+//   consumer groups and share groups.
+// - A topic's partitions share its segment files. The unit of storage is a "chunk": consecutive batches of one
+//   partition, with a checksum. All other state consists of "rows" in an ordered key-value store.
+// - Tiered storage uploads objects to a "bucket". An "extent" is one partition's part of an object.
+// - Replicated state expires by "log time", the monotonic clock in the log's entries. Record timestamps use
+//   wall-clock time.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]

@@ -1,7 +1,37 @@
 //! Deterministic simulation: virtual time, faulty networks and disks, crashes, and history checkers.
 //!
 //! Bugs in replicated systems often need one rare ordering of messages, crashes and disk delays. A simulation that
-//! depends only on a seed explores such orderings quickly and reproduces them exactly.
+//! depends only on a seed explores such orderings quickly and reproduces them exactly. Here a [`Net`] duplicates a
+//! payment for some seeds:
+//!
+//! ```
+//! use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Ppm, Rng};
+//! use triune_transport::{Channel, Nanos, NodeId};
+//!
+//! fn payments_received(seed: u64) -> u32 {
+//!     let config = NetConfig { sessions: false, duplication: Ppm::percent(5), ..NetConfig::default() };
+//!     let mut net = Net::new(config, &Rng::new(seed));
+//!     let mut out = Vec::new();
+//!     net.start(Nanos::ZERO, NodeId(1), &mut out);
+//!     net.start(Nanos::ZERO, NodeId(2), &mut out);
+//!     net.send(Nanos::ZERO, NodeId(1), NodeId(2), Channel::Log, "pay", &mut out).unwrap();
+//!
+//!     let mut queue = EventQueue::new();
+//!     let mut payments = 0;
+//!     loop {
+//!         for delivery in out.drain(..) {
+//!             queue.push(delivery.at, delivery);
+//!         }
+//!         let Some((now, delivery)) = queue.pop() else { return payments };
+//!         let Some(arrival) = net.arrive(now, delivery, &mut out) else { continue };
+//!         payments += u32::from(matches!(arrival.event, NetEvent::Frame { .. }));
+//!     }
+//! }
+//!
+//! let seed = (0..1_000).find(|&seed| payments_received(seed) == 2).expect("a seed duplicates the frame");
+//! // The same seed does the same again, on any machine.
+//! assert_eq!(payments_received(seed), 2);
+//! ```
 //!
 //! This crate is not a runtime or scheduler, and it does not define nodes or messages. It provides independent, pure
 //! components from which to build a simulation.
@@ -29,59 +59,6 @@
 //!
 //! **Guarantees.** Equal seeds give equal traces on any machine. At most a minority of disks is corrupt at a time.
 //! **Limits.** A seed may stop reproducing a bug when the code changes, so also keep a reduced test.
-//!
-//! # Example
-//! This toy leader counts acknowledgements without checking their sender. A duplicated frame counts twice, so it
-//! commits a write that only one follower has.
-//! ```
-//! use std::collections::BTreeSet;
-//!
-//! use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Plan, Ppm, Rng, SeedRun, Trace};
-//! use triune_transport::{Channel, Nanos, NodeId};
-//!
-//! fn one_seed(seed: u64) -> Result<SeedRun, String> {
-//!     let lossy = NetConfig { loss: Ppm::percent(20), duplication: Ppm::percent(5), ..NetConfig::default() };
-//!     let mut net = Net::new(NetConfig { sessions: false, ..lossy }, &Rng::new(seed));
-//!     let mut out = Vec::new();
-//!     for node in 0..5 {
-//!         net.start(Nanos::ZERO, NodeId(node), &mut out);
-//!     }
-//!     for follower in 1..5 {
-//!         net.send(Nanos::ZERO, NodeId(0), NodeId(follower), Channel::Log, "write", &mut out).unwrap();
-//!     }
-//!
-//!     let mut queue = EventQueue::new();
-//!     let mut trace = Trace::new();
-//!     let mut have_the_write = BTreeSet::new();
-//!     let mut acks = 0;
-//!     loop {
-//!         for delivery in out.drain(..) {
-//!             queue.push(delivery.at, delivery);
-//!         }
-//!         let Some((now, delivery)) = queue.pop() else { break };
-//!         let Some(arrival) = net.arrive(now, delivery, &mut out) else { continue };
-//!         trace.event(now, arrival.to, "arrive", &arrival);
-//!         match arrival.event {
-//!             NetEvent::Frame { frame: "write", .. } => {
-//!                 have_the_write.insert(arrival.to);
-//!                 let _ = net.send(now, arrival.to, NodeId(0), Channel::Log, "ack", &mut out);
-//!             }
-//!             _ => acks += 1, // The bug: it ignores the sender.
-//!         }
-//!         if acks == 2 && have_the_write.len() < 2 {
-//!             return Err("committed without a quorum".into());
-//!         }
-//!     }
-//!     Ok(SeedRun { steps: trace.events(), hash: trace.hash(), ..SeedRun::default() })
-//! }
-//!
-//! let plan = Plan { first_seed: 0, seeds: 10_000, steps_max: 0, replay: "cargo run -- --seed {seed}".into() };
-//! let failure = plan.run(one_seed).failure.expect("a seed finds the bug");
-//! assert_eq!(failure.message, "committed without a quorum");
-//! // The same seed fails the same way, and a seed that passes has one trace.
-//! assert_eq!(one_seed(failure.seed), Err(failure.message));
-//! assert_eq!(one_seed(0).map(|run| run.hash), one_seed(0).map(|run| run.hash));
-//! ```
 #![forbid(unsafe_code)]
 
 mod cancel;

@@ -1,24 +1,7 @@
 //! A segmented write-ahead log that distinguishes torn writes from corruption, an ordered store, and a disk
 //! abstraction.
 //!
-//! Replicated systems lose acknowledged writes when a log treats a flipped bit as its end, retries a failed fsync, or
-//! lets an empty disk vote under its old identity. This crate is designed to prevent these failures.
-//!
-//! [`LsmStore`] makes scattered writes to an ordered store cheap. The crate does not include consensus, replication or a
-//! query language.
-//!
-//! The log, [`Wal`], multiplexes many streams, each the log of one replica, so that they share one sync. After a crash,
-//! an invalid write is torn if nothing shows that it was synced, and is truncated. It is faulty if a later write proves
-//! that it was synced. Faulty entries may have been acknowledged, so they are reported, and a lost range is a `Hole`.
-//!
-//! An `OrderedStore` holds the state that results from applying the log. A `StateFile` is such a store that can also be
-//! copied for a snapshot, and replaced by one. `Identity` is the file that ties a data directory to one voter.
-//!
-//! **What the application must do.**
-//! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
-//! 2. Act on a write only after its `sync` returned.
-//! 3. After any error of a write or sync: stop, and recover by reopening. Never retry.
-//! 4. Treat faulty entries as having existed. Do not vote as if they were missing.
+//! A [`Wal`] appends entries on a [`Disk`], and recovers them after a restart:
 //!
 //! ```
 //! use std::sync::Arc;
@@ -40,17 +23,44 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! **Guarantees.** Synced data is recovered or reported as faulty. Truncated data never reappears. A batch is atomic
-//! across its streams. **Limits.** Corruption in the last batch before a power loss is treated as a torn write, because
-//! no later batch proves that it was synced. A disk that falsely reports a successful `sync` is not detected.
+//! Replicated systems lose acknowledged writes when a log treats a flipped bit as its end, retries a failed fsync, or
+//! lets an empty disk vote under its old identity. This crate is designed to prevent these failures.
 //!
+//! The log multiplexes many streams, each the log of one replica, so that they share one sync. After a crash, an
+//! invalid write is torn if nothing shows that it was synced, and is truncated. It is faulty if a later write proves
+//! that it was synced. Faulty entries may have been acknowledged, so they are reported, and a lost range is a [`Hole`].
+//!
+//! An [`OrderedStore`] holds the state that results from applying the log, and [`LsmStore`] makes scattered writes to
+//! one cheap. A [`StateFile`] is such a store that can also be copied for a snapshot, and replaced by one. [`Identity`]
+//! is the file that ties a data directory to one voter. The crate has no consensus, replication or query language.
+//!
+//! # What the application must do
+//! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
+//! 2. Act on a write only after its `sync` returned.
+//! 3. After any error of a write or sync: stop, and recover by reopening. Never retry.
+//! 4. Treat faulty entries as having existed. Do not vote as if they were missing.
+//!
+//! # Guarantees
+//! Synced data is recovered or reported as faulty. Truncated data never reappears. A batch is atomic across its
+//! streams.
+//!
+//! # Limits
+//! Corruption in the last batch before a power loss is treated as a torn write, because no later batch proves that it
+//! was synced. A disk that falsely reports a successful `sync` is not detected.
+//!
+//! # Features
 //! | feature | adds |
 //! |---|---|
-//! | `file` | the real disk, and one that loses unsynced writes when its process dies |
-//! | `redb` | an ordered store on a disk |
+//! | `file` | [`FileDisk`], the real disk, and one that loses unsynced writes when its process dies |
+//! | `redb` | [`RedbStore`], an ordered store on a disk |
 //! | `s3` | a [bucket] in an S3-compatible service |
-//! | `conformance` | the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
+//! | `conformance` | [`conformance`], the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
 //! | `testing` | support for simulators and fuzzers |
+
+#![cfg_attr(
+    not(all(feature = "conformance", feature = "file", feature = "redb")),
+    allow(rustdoc::broken_intra_doc_links, reason = "links to optional modules")
+)]
 
 pub mod bucket;
 #[cfg(feature = "conformance")]

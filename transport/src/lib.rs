@@ -1,26 +1,9 @@
 //! Opaque frames on numbered channels between the members of a cluster, and the ids all crates share.
 //!
-//! Use this crate to send messages to known peers without blocking, and to learn when messages may have been lost. The
-//! same code runs over memory, TCP, gRPC and a simulated network.
+//! A [`Transport`] sends to known peers without blocking, and reports when frames may have been lost. The same code
+//! runs over memory, TCP, gRPC and a simulated network. Here are two members in one process. Over [`tcp`], only the
+//! first two lines differ:
 //!
-//! It is not an RPC system: it does not define messages, match replies to requests, or retry. The one exception is
-//! [`Transport::exchange`], for members that are not in a cluster yet.
-//!
-//! A member binds a [`Network`] to get its [`Transport`], so that it runs on any of them. [`Services`] lets several
-//! parts of a member share that transport.
-//!
-//! **What the application must do.**
-//! 1. Give every member the ids and addresses of its peers.
-//! 2. Call [`Transport::recv`] from one task, promptly: receive queues are bounded, and a full one stops reading.
-//! 3. Treat [`SendError`] as loss: protocols must survive it.
-//! 4. Call [`Transport::shutdown`] before dropping.
-//!
-//! **Guarantees.** Within a link session, the frames of each (peer, channel) arrive in order, once and without gaps.
-//! The session ends if a frame is lost. **Limits.** Delivery is not guaranteed, channels are not ordered relative to
-//! each other, and frames are encrypted only if TLS is configured.
-//!
-//! # Example
-//! Two members in one process. Over TCP only the first two lines differ: see `tcp`.
 //! ```
 //! use bytes::Bytes;
 //! use triune_transport::mem::{MemConfig, MemNetwork};
@@ -38,16 +21,37 @@
 //! # });
 //! ```
 //!
+//! It is not an RPC system: it does not define messages, match replies to requests, or retry. The one exception is
+//! [`Transport::exchange`], for members that are not in a cluster yet.
+//!
+//! A member binds a [`Network`] to get its [`Transport`], so that it runs on any of them. [`Services`] lets several
+//! parts of a member share that transport.
+//!
+//! # What the application must do
+//! 1. Give every member the ids and addresses of its peers.
+//! 2. Call [`Transport::recv`] from one task, promptly: receive queues are bounded, and a full one stops reading.
+//! 3. Treat [`SendError`] as loss: protocols must survive it.
+//! 4. Call [`Transport::shutdown`] before dropping.
+//!
+//! # Guarantees
+//! Within a link session, the frames of each (peer, channel) arrive in order, once and without gaps. The session ends
+//! if a frame is lost. Delivery is not guaranteed, channels are not ordered relative to each other, and frames are
+//! encrypted only if TLS is configured.
+//!
 //! # Features
 //! | feature | adds |
 //! |---|---|
-//! | `mem` | `mem`: links inside one process |
-//! | `tcp` | `tcp`: framed, checksummed TCP with a handshake and reconnect |
-//! | `tls` | `tcp::Security::Tls`: mutual TLS through rustls, whose types it exposes |
-//! | `grpc` | `grpc`: the protocol of `tcp` inside gRPC calls, for networks that carry only HTTP/2 |
-//! | `contract` | `contract`: a conformance suite for implementations |
+//! | `mem` | [`mem`]: links inside one process |
+//! | `tcp` | [`tcp`]: framed, checksummed TCP with a handshake and reconnect |
+//! | `tls` | [`tcp::Security::Tls`]: mutual TLS through rustls, whose types it exposes |
+//! | `grpc` | [`grpc`]: the protocol of `tcp` inside gRPC calls, for networks that carry only HTTP/2 |
+//! | `contract` | [`contract`]: a conformance suite for implementations |
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(all(feature = "contract", feature = "grpc", feature = "mem", feature = "tls")),
+    allow(rustdoc::broken_intra_doc_links, reason = "links to optional modules")
+)]
 
 mod channel;
 #[cfg(feature = "contract")]

@@ -1,99 +1,80 @@
-//! Atomic commit across resources, by the protocol of your choice; and one commit across replicated stores.
+//! Atomic commit across resources: two-phase commit, three-phase commit, E3PC and Paxos Commit, with one driver.
 //!
-//! An application that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its
-//! own cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
-//! driver, a durable log and ready-made resources.
-//!
-//! The `triune` binary uses none of these protocols (2PC, 3PC, E3PC, Paxos Commit), nor their driver. It uses `global`,
-//! which commits across replicated stores with a two-phase commit of its own, and `source`, which reads SQL databases.
-//!
-//! The crate does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not
-//! provide isolation: each resource keeps its own locks from the prepare to the outcome.
-//!
-//! The page "What atomic commit costs" of the book compares the protocols, with measured messages and log writes.
-//!
-//! # Commit
-//! Three machines connected by a loop, with instant writes and a reliable network:
+//! An application that updates two stores needs both updates or neither, despite crashes. Each node runs
+//! [`driver::spawn`] with its store and a log. Any node's [`DriverHandle`](driver::DriverHandle) then commits:
 //!
 //! ```
-//! # #[cfg(feature = "two-phase")] {
-//! use std::collections::{BTreeMap, VecDeque};
 //! use std::sync::Arc;
-//! use triune_transport::{Nanos, NodeId};
-//! use triune_txn::commit::{
-//!     Address, Branch, Config, Effect, Effects, Input, Outcome, Protocol, Recovered, Redo, Request, ResourceResponse,
-//!     ResourceOp, TxnId, Vote,
-//! };
+//!
+//! use triune_storage::{MemStore, Table};
+//! use triune_transport::NodeId;
+//! use triune_transport::mem::{MemConfig, MemNetwork};
+//! use triune_txn::commit::{Branch, Config, Outcome};
+//! use triune_txn::driver::{self, DriverConfig, KvStore, KvWork, MemLog};
 //! use triune_txn::two_phase::TwoPhase;
 //!
-//! let sites = [Address::coordinator(NodeId(3)), Address::participant(NodeId(1)), Address::participant(NodeId(2))];
-//! let mut machines: BTreeMap<_, _> = sites.map(|at| {
-//!     let config = Arc::new(Config::new(at.node));
-//!     let boot = Recovered { boot: 1, ..Recovered::default() };
-//!     (at, TwoPhase::recover(at.role, config, Nanos::ZERO, boot, &mut Effects::default()).unwrap())
-//! }).into();
-//! let txn = TxnId::new(NodeId(3), 1, 1);
-//! let branches = [1, 2].map(|n| Branch { node: NodeId(n), body: "buy tea".into() }).into();
-//! let mut inputs = VecDeque::from([(sites[0], Input::Commit(Request { txn, branches }))]);
-//! let mut answer = None;
-//! while let Some((at, input)) = inputs.pop_front() {
-//!     let mut out = Effects::default();
-//!     machines.get_mut(&at).unwrap().step(Nanos::ZERO, input, &mut out);
-//!     for effect in out.drain() {
-//!         match effect {
-//!             Effect::Persist(write) => inputs.push_back((at, Input::Persisted(write.seq))),
-//!             Effect::Send { to, msg, .. } => inputs.push_back((to, Input::Message { from: at, msg })),
-//!             Effect::Resource { op: ResourceOp::Prepare { txn, .. }, .. } => {
-//!                 let yes = ResourceResponse::Prepared { txn, vote: Vote::Yes, redo: Redo::new() };
-//!                 inputs.push_back((at, Input::Resource(yes)));
-//!             }
-//!             Effect::Resource { op: ResourceOp::Finish { txn, .. }, .. } => {
-//!                 inputs.push_back((at, Input::Resource(ResourceResponse::Finished { txn, is_done: true })));
-//!             }
-//!             Effect::Reply { result, .. } => answer = Some(result),
-//!             _ => {}
-//!         }
-//!     }
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let network = MemNetwork::new(MemConfig::default());
+//! let mut banks = Vec::new();
+//! for id in [NodeId(1), NodeId(2)] {
+//!     let config = DriverConfig::new(Config::new(id));
+//!     let accounts = Arc::new(KvStore::new(Arc::new(MemStore::default()), Table(1)));
+//!     let transport = Arc::new(network.join(id).ok_or("the id is in use")?);
+//!     banks.push(driver::spawn::<TwoPhase>(config, Box::new(MemLog::new()), Some(accounts), transport).await?);
 //! }
-//! assert_eq!(answer, Some(Ok(Outcome::Commit)));
+//!
+//! // `add` votes no if an account would fall below 0.
+//! let add = |node, account: &'static str, amount| Branch {
+//!     node: NodeId(node),
+//!     body: KvWork::new().add(account, amount).body(),
+//! };
+//! let commit = |branches| banks[0].commit(banks[0].begin(), branches);
+//! assert_eq!(commit(vec![add(1, "anna", 100)]).await?, Outcome::Commit);
+//! assert_eq!(commit(vec![add(1, "anna", -70), add(2, "ben", 70)]).await?, Outcome::Commit);
+//! assert_eq!(commit(vec![add(1, "anna", -70), add(2, "ben", 70)]).await?, Outcome::Abort);
+//! # Ok(())
 //! # }
 //! ```
-//! With the driver, call `driver::spawn` at each node and `DriverHandle::commit` at the coordinator's: see
-//! `examples/transfer.rs`, `examples/durable.rs` and `examples/nonblocking.rs`.
 //!
-//! **Duties of the application**, if it runs machines itself rather than with the driver:
-//! 1. Recover each machine from its own log, and execute the resulting effects.
-//! 2. Take `now` after the input was dequeued, then call [`commit::Protocol::step`].
-//! 3. Execute each effect only when the write named by its `after` is durable, in order per transaction and receiver.
-//!    [`commit::Gate`] does it.
-//! 4. Call with [`commit::Input::Timeout`] at [`commit::Protocol::next_deadline`].
-//! 5. Respond to every resource call. Report an error or panic as a no vote for *prepare*, and as "not done" for an
-//!    outcome.
-//! 6. After a failed write: [`commit::Input::IoFailed`], then stop the machine. Never retry a sync. While the log has
-//!    no space: [`commit::Input::NoSpace`] once, and retry.
-//! 7. Increase [`commit::Recovered::boot`] each time the log is opened. Unique transaction ids depend on it.
+//! | to | read |
+//! |---|---|
+//! | choose a protocol | [`two_phase`], [`three_phase`], [`e3pc`], [`paxos_commit`]; `docs/commit-costs.md` compares their costs |
+//! | make your own store a participant | [`driver::Resource`], or [`postgres`] for PostgreSQL |
+//! | keep decisions on disk | [`driver::WalLog`] |
+//! | use your own threads, network and disk | [`commit::Protocol`], a pure state machine |
+//! | commit across the stores of a `triune-member` | [`global`] |
+//! | apply the outbox of a SQL database exactly once | [`source`] |
 //!
-//! **Guarantees.** A transaction has one outcome, unless an operator or a configured heuristic overrides it. An
-//! override is reported at that site and, in two-phase commit, at the coordinator, and is kept with its author until
-//! resolved. Each id is executed once and always returns the same outcome, or "no longer stored" below the low-water
-//! mark. **Limits.** A transaction can block while a required site is down; see the table.
+//! The `triune` binary uses only the last two. [`global`] has a two-phase commit of its own, on replicated logs.
+//!
+//! # Guarantees
+//! A transaction has one outcome, unless an operator or a configured heuristic overrides it. An override is reported at
+//! that site and, in two-phase commit, at the coordinator, and is kept with its author until resolved. Each id is
+//! executed once and always returns the same outcome, or "no longer stored" below the low-water mark.
+//!
+//! # Limits
+//! Two-phase commit blocks while its coordinator is down, and E3PC and Paxos Commit without a majority. Three-phase
+//! commit can decide both ways in a partition. The coordinator's log is not replicated, except through the acceptors of
+//! Paxos Commit. There is no isolation: each resource keeps its own locks from the prepare to the outcome.
 //!
 //! # Features
 //! | feature | adds |
 //! |---|---|
-//! | `two-phase` (default) | [`two_phase`], and with it [`commit`], which the protocols share |
-//! | `three-phase` | `three_phase`: with its termination protocol; where sites fail by stopping |
-//! | `e3pc` | `e3pc`: by quorums of coordinator and participants |
-//! | `paxos-commit` | `paxos_commit`: classic and faster, with acceptors |
-//! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
-//! | `global` | `global`: one transaction across the stores of a `triune-member` |
-//! | `source` | `source`: a transactional outbox for SQL databases |
-//! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
-//! | `mariadb` | `mariadb`: MariaDB as a source |
+//! | `two-phase`, `three-phase`, `e3pc`, `paxos-commit` (all default) | the protocol, and [`commit`], which they share |
+//! | `driver` | [`driver`]: tokio, logs in memory and on disk, resources |
+//! | `global` | [`global`] |
+//! | `source` | [`source`] |
+//! | `postgres` | [`postgres`]: PostgreSQL as a source with `source`, and as a resource with `driver` |
+//! | `mariadb` | [`mariadb`]: MariaDB as a source |
 //! | `testing` | `global::Coordinator`, so that a simulator can run it step by step |
 //! | `mutants` | injected bugs, for mutation testing; never in production |
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(all(feature = "driver", feature = "mariadb", feature = "postgres")),
+    allow(rustdoc::broken_intra_doc_links, reason = "links to optional modules")
+)]
 
 #[cfg(feature = "commit")]
 pub mod commit;

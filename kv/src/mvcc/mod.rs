@@ -3,6 +3,13 @@
 //! Every write that changes a key creates a revision, and old revisions stay readable until they are compacted. Changes
 //! stay in memory until they are flushed to disk. After a compaction, garbage collection (GC) removes the obsolete
 //! rows, some with each flush.
+//!
+//! 1. Responses, errors, digest, quota bytes and hash depend only on the log, not on crashes or on when a member
+//!    flushes and collects (`tests/model.rs`).
+//! 2. The disk holds the state after exactly one index.
+//! 3. A watch receives every event in its range once and in order, or learns the oldest available revision. A revision
+//!    is split only on request (`tests/watch.rs`).
+//! 4. The hash matches etcd's for the same history (`tests/edge_cases.rs`).
 
 // The state machine is private. `crate::testing` exports a part of it.
 //

@@ -7,6 +7,8 @@ invalidation, the job and the event, or rolls them back above a limit. The job s
 The commands come from the page's section "Install and start". Its first block installs, and each line of its second is
 a process. At the end the processes start again, as the users of the section "Before production". The section "Test it"
 runs each recipe's own tests.
+
+The recipe for Rust is another shop, without PostgreSQL. Only its excerpts are checked here: see test_rust_recipe.py.
 """
 
 import os
@@ -89,7 +91,7 @@ RACED_ORDERS = range(1, 121)
 INVALIDATION_WINDOW_SECONDS = 10
 
 
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize("name", [*RECIPES, "rust"])
 def test_excerpts(name):
     """Each block that is not for a shell must be a verbatim part of the file that the page has linked last."""
     page, example = (REPOSITORY / f"docs/recipes/{name}.md").read_text(), REPOSITORY / "examples" / name

@@ -36,8 +36,8 @@ impl App for Count {
         self.0
     }
 
-    fn snapshot(&self) -> Bytes {
-        Bytes::new()
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        Bytes::new
     }
 
     fn restore(&mut self, _state: Bytes) -> Result<(), AppError> {

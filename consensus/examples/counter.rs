@@ -34,8 +34,9 @@ impl App for Counter {
         self.0
     }
 
-    fn snapshot(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.0.to_be_bytes())
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        let count = self.0; // Copy the state now; serialize it later, on another thread.
+        move || Bytes::copy_from_slice(&count.to_be_bytes())
     }
 
     fn restore(&mut self, mut state: Bytes) -> Result<(), AppError> {

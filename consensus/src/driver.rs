@@ -53,7 +53,7 @@ use crate::{Machine, MachineInput};
 
 pub use clock::boot_time;
 pub use handle::{DriverExit, DriverHandle, RequestError};
-pub use hosted::{CallError, ExitError, Hosted, HostedConfig, OpenError, Start};
+pub use hosted::{CallError, ExitError, Hosted, HostedConfig, LeaderWatch, OpenError, Start};
 pub use inbox::EventSink;
 pub use log::{DriverLog, LogError, LogRead, LogWrite, Space};
 pub use mem_log::MemLog;

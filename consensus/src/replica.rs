@@ -3,6 +3,9 @@
 //! It is a pure [`Machine`], so both the driver and a simulator can run it. The application's state lives in memory and
 //! is serialized as one byte string. Applications with larger state use [`crate::BufferedReplica`] directly.
 //!
+//! The replica never serializes the state itself, because it could do nothing else meanwhile. It outputs a copy, in
+//! [`ReplicaOutput::Save`] or [`ReplicaOutput::Serialize`], and continues until the result comes back as a request.
+//!
 //! ```text
 //!  Propose ──▶ pending by id ──Accepted(position)──▶ pending by position ──apply──▶ Applied, or Lost
 //!                   └──────Rejected──▶ Rejected         └── snapshot beyond it ──▶ Unknown
@@ -27,6 +30,7 @@ use triune_transport::{FrameParts, GroupId, Lane, Nanos};
 
 use self::ascending::Ascending;
 use self::snapshots::decode_saved;
+pub use self::snapshots::{SerializedSnapshot, SnapshotToSave, SnapshotToSend};
 use crate::{
     AdminError, AdminId, AdminOp, BufferedReplica, Config, ConfigEntry, Effect, EntryKind, Input, Machine,
     MachineEffect, MachineInput, Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId,
@@ -48,8 +52,13 @@ pub trait App: Send + 'static {
     /// Runs a query against the current state.
     fn query(&self, query: Self::Query) -> Self::QueryResult;
 
-    /// Serializes the whole state for [`App::restore`].
-    fn snapshot(&self) -> Bytes;
+    /// Copies the whole state, and returns a function that serializes the copy for [`App::restore`].
+    ///
+    /// Commands wait for this method, but not for the function, which may run on another thread and take long. So make
+    /// the copy cheap: clone a small state, and keep a large one in a persistent collection, or in parts that are each
+    /// behind an [`Arc`](std::sync::Arc) and changed with [`make_mut`](std::sync::Arc::make_mut). Later commands must
+    /// not change the copy, so a shared `Mutex` is not one.
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static;
 
     /// Replaces the whole state.
     ///
@@ -81,11 +90,16 @@ pub enum ReplicaRequest<Q> {
     /// Report the replica's status.
     View { token: Token },
     /// The oldest unacknowledged state from [`ReplicaOutput::Save`] is durable.
-    Saved,
+    Saved {
+        /// The size of the saved state, which [`ReplicaConfig::save_bytes`] uses.
+        bytes: u64,
+    },
+    /// The response to [`ReplicaOutput::Serialize`].
+    Serialized(SerializedSnapshot),
 }
 
 /// A response or event for the application.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ReplicaOutput<R, N, D> {
@@ -115,9 +129,12 @@ pub enum ReplicaOutput<R, N, D> {
     Role(RoleChange),
     /// The disk lost acknowledged entries. Stop the replica and rejoin with a new id.
     LogLost,
-    /// Durably replace the saved state with this one, then send [`ReplicaRequest::Saved`], in order. Pass it to
-    /// [`Replica::recover`] at the next start. Only with [`ReplicaConfig::durable`].
-    Save(Bytes),
+    /// Serialize this state, durably replace the saved state with it, then send [`ReplicaRequest::Saved`], in order.
+    /// Only with [`ReplicaConfig::durable`].
+    Save(SnapshotToSave),
+    /// A peer needs a snapshot. Serialize this state, and send [`ReplicaRequest::Serialized`]. Until then, the peer
+    /// cannot catch up, and no new state is saved.
+    Serialize(SnapshotToSend),
 }
 
 /// The outputs of a replica of protocol `P` with app `A`.
@@ -213,7 +230,9 @@ pub struct Replica<P: Protocol, A: App> {
     admins: BTreeMap<AdminId, Token>,
 
     /// The snapshots that peers are being sent: the newest, at most [`OUTGOING_MAX`].
-    outgoing: BTreeMap<Position, (SnapshotMeta, Bytes)>,
+    outgoing: BTreeMap<Position, Bytes>,
+    /// Whether a [`ReplicaOutput::Serialize`] awaits its response.
+    is_serializing: bool,
     /// The snapshot that is being received.
     incoming: Option<(SnapshotMeta, BytesMut)>,
     /// The states that the application is saving, oldest first. At most two, because the log is frozen until a received
@@ -221,9 +240,9 @@ pub struct Replica<P: Protocol, A: App> {
     saving: VecDeque<Saving>,
     /// The index of the last state saved.
     saved: Index,
-    /// The size of the last state that was output for saving, or recovered.
+    /// The size of the last state that was saved, or recovered.
     saved_bytes: u64,
-    /// The size of the entries that were applied after that state.
+    /// The size of the entries that were applied after the last state that was output for saving.
     unsaved_bytes: u64,
 }
 
@@ -285,6 +304,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             ready: BTreeMap::new(),
             admins: BTreeMap::new(),
             outgoing: BTreeMap::new(),
+            is_serializing: false,
             incoming: None,
             saving: VecDeque::new(),
         })
@@ -552,7 +572,7 @@ where
         }
         // No `Save` was output, so no `Saved` will come. The save counts as done, which lets the log be compacted.
         if !self.config.durable && !self.saving.is_empty() {
-            self.on_saved(now, out);
+            self.on_saved(now, self.saved_bytes, out);
         }
     }
 
@@ -593,7 +613,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 let view = self.inner.view();
                 out.push(MachineEffect::Output(ReplicaOutput::View { token, view }));
             }
-            ReplicaRequest::Saved => self.on_saved(now, out),
+            ReplicaRequest::Saved { bytes } => self.on_saved(now, bytes, out),
+            ReplicaRequest::Serialized(snapshot) => self.on_serialized(now, snapshot, out),
         }
     }
 

@@ -38,8 +38,9 @@ impl App for Journal {
         self.0.clone()
     }
 
-    fn snapshot(&self) -> Bytes {
-        self.0.iter().flat_map(|n| n.to_be_bytes()).collect()
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        let journal = self.0.clone();
+        move || journal.iter().flat_map(|n| n.to_be_bytes()).collect()
     }
 
     fn restore(&mut self, mut state: Bytes) -> Result<(), AppError> {
@@ -115,17 +116,31 @@ impl Cluster {
     }
 
     async fn next(&mut self) -> (NodeId, Output) {
-        let (node, output) = tokio::time::timeout(TIMEOUT, self.outputs.recv()).await.unwrap().unwrap();
+        let (node, output) = self.next_after_snapshots().await;
         match &output {
             ReplicaOutput::Role(change) if change.role == Role::Leader => self.leader = Some(node),
             ReplicaOutput::Role(_) if self.leader == Some(node) => self.leader = None,
-            ReplicaOutput::Save(state) => {
-                self.saved.insert(node, state.clone());
-                self.ask(node, ReplicaRequest::Saved);
-            }
             _ => {}
         }
         (node, output)
+    }
+
+    /// Saves and serializes snapshots until there is another output.
+    async fn next_after_snapshots(&mut self) -> (NodeId, Output) {
+        loop {
+            match tokio::time::timeout(TIMEOUT, self.outputs.recv()).await.unwrap().unwrap() {
+                (node, ReplicaOutput::Save(snapshot)) => {
+                    let state = snapshot.serialize();
+                    let bytes = state.len() as u64;
+                    self.saved.insert(node, state);
+                    self.ask(node, ReplicaRequest::Saved { bytes });
+                }
+                (node, ReplicaOutput::Serialize(snapshot)) => {
+                    self.ask(node, ReplicaRequest::Serialized(snapshot.serialize()));
+                }
+                other => return other,
+            }
+        }
     }
 
     fn ask(&self, node: NodeId, request: ReplicaRequest<()>) {

@@ -4,13 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
+use tokio::sync::oneshot;
 use triune_consensus::driver::{CallError, ExitError, Hosted, HostedConfig, OpenError, Start};
 use triune_consensus::replica::{App, AppError};
-use triune_consensus::{ConfigChange, Configuration, Entry, Protocol, paxos::Paxos, raft::Raft, zab::Zab};
+use triune_consensus::{
+    ConfigChange, Configuration, Entry, Protocol, Role, RoleChange, paxos::Paxos, raft::Raft, zab::Zab,
+};
 use triune_sim::{Rng, cancel_at};
 use triune_storage::{Disk, Fate, LockError, MemDisk};
 use triune_transport::mem::{MemConfig, MemNetwork};
@@ -24,9 +28,20 @@ const RECORD_BYTES: usize = 128;
 trait Tested: Protocol<Msg: Send, Detail: Send> + Send + 'static {}
 impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static> Tested for P {}
 
-/// The numbers of all applied commands.
 #[derive(Default)]
-struct History(Vec<u64>);
+struct History {
+    /// The numbers of all applied commands.
+    numbers: Vec<u64>,
+    probe: Arc<Probe>,
+}
+
+/// What a test shares with a replica's application.
+#[derive(Default)]
+struct Probe {
+    /// Runs once, at the start of the next serialization.
+    hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    restores: AtomicUsize,
+}
 
 impl App for History {
     type Response = u64;
@@ -35,20 +50,28 @@ impl App for History {
 
     fn apply(&mut self, entry: &Entry) -> u64 {
         let number = entry.head.clone().get_u64();
-        self.0.push(number);
+        self.numbers.push(number);
         number
     }
 
     fn query(&self, (): ()) -> Vec<u64> {
-        self.0.clone()
+        self.numbers.clone()
     }
 
-    fn snapshot(&self) -> Bytes {
-        self.0.iter().map(|number| padded(*number, RECORD_BYTES)).collect::<Vec<_>>().concat().into()
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        let (numbers, probe) = (self.numbers.clone(), Arc::clone(&self.probe));
+        move || {
+            let hook = probe.hook.lock().unwrap().take();
+            if let Some(hook) = hook {
+                hook();
+            }
+            numbers.iter().map(|number| padded(*number, RECORD_BYTES)).collect::<Vec<_>>().concat().into()
+        }
     }
 
     fn restore(&mut self, state: Bytes) -> Result<(), AppError> {
-        self.0 = state.chunks(RECORD_BYTES).map(|mut record| record.get_u64()).collect();
+        self.numbers = state.chunks(RECORD_BYTES).map(|mut record| record.get_u64()).collect();
+        self.probe.restores.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -80,11 +103,26 @@ async fn pause() {
     tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
+/// A serialization that blocks until this is dropped.
+struct Blocked {
+    began: oneshot::Receiver<()>,
+    _release: oneshot::Sender<()>,
+}
+
+impl Blocked {
+    fn has_begun(&self) -> bool {
+        !self.began.is_empty()
+    }
+}
+
 /// Replicas on disks in memory, and the result of each command.
 struct Group<P: Tested> {
     network: MemNetwork,
     disks: BTreeMap<u64, MemDisk>,
     replicas: BTreeMap<u64, Hosted<P, History>>,
+    probes: BTreeMap<u64, Arc<Probe>>,
+    /// Changes the settings of each replica that is opened.
+    configure: fn(&mut HostedConfig),
     /// By the command's number.
     results: Vec<Result<u64, CallError>>,
 }
@@ -92,7 +130,14 @@ struct Group<P: Tested> {
 impl<P: Tested> Group<P> {
     async fn of(voters: u64) -> Self {
         let network = MemNetwork::new(MemConfig { frame_bytes_max: FRAME_BYTES, ..MemConfig::default() });
-        let mut group = Self { network, disks: BTreeMap::new(), replicas: BTreeMap::new(), results: Vec::new() };
+        let mut group = Self {
+            network,
+            disks: BTreeMap::new(),
+            replicas: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            configure: |_| {},
+            results: Vec::new(),
+        };
         for id in 1..=voters {
             group.open(id, bootstrap(voters)).await.unwrap();
         }
@@ -102,8 +147,35 @@ impl<P: Tested> Group<P> {
     async fn open(&mut self, id: u64, start: Start) -> Result<(), OpenError> {
         let disk = Arc::new(self.disks.entry(id).or_default().clone());
         let transport = Arc::new(self.network.join(NodeId(id)).unwrap());
-        self.replicas.insert(id, Hosted::open_on(disk, config(id, start), History::default(), transport).await?);
+        let app = History { numbers: Vec::new(), probe: Arc::clone(self.probes.entry(id).or_default()) };
+        let mut config = config(id, start);
+        (self.configure)(&mut config);
+        self.replicas.insert(id, Hosted::open_on(disk, config, app, transport).await?);
         Ok(())
+    }
+
+    fn on_serialization(&self, id: u64, hook: impl FnOnce() + Send + 'static) {
+        *self.probes[&id].hook.lock().unwrap() = Some(Box::new(hook));
+    }
+
+    /// Makes the replica's next serialization block.
+    fn block(&self, id: u64) -> Blocked {
+        let (begin, began) = oneshot::channel();
+        let (release, released) = oneshot::channel();
+        self.on_serialization(id, || {
+            let _test_has_ended = begin.send(());
+            released.blocking_recv().unwrap_err();
+        });
+        Blocked { began, _release: release }
+    }
+
+    /// Writes until the replica is blocked in a serialization.
+    async fn write_until_blocked(&mut self, id: u64) -> Blocked {
+        let blocked = self.block(id);
+        while !blocked.has_begun() {
+            self.write(1).await;
+        }
+        blocked
     }
 
     async fn stop(&mut self, id: u64) -> Result<(), ExitError> {
@@ -242,6 +314,13 @@ tests! {
     a_corrupt_snapshot_is_rejected_and_can_be_fetched_again
     power_loss_keeps_every_acknowledged_command
     a_command_without_a_quorum_has_an_unknown_outcome
+    writes_continue_in_the_same_epoch_during_a_serialization
+    writes_continue_during_a_serialization_for_a_new_replica
+    a_stop_waits_for_a_serialization_and_saves_the_copied_state
+    a_snapshot_is_installed_during_the_serialization_of_an_older_one
+    a_panic_during_a_serialization_is_reported_and_loses_nothing
+    a_watch_reports_the_current_leader_once
+    a_watch_reports_the_next_leader_and_the_stop
 }
 
 // These do not depend on the protocol.
@@ -250,6 +329,7 @@ tests! { any, Raft:
     invalid_settings_are_rejected
     an_interrupted_first_start_can_be_repeated
     a_snapshot_waits_for_disk_space
+    a_snapshot_that_waits_for_disk_space_does_not_delay_one_for_a_peer
     dropped_calls_repeat_nothing_and_unlock_the_directory
     a_panic_of_the_application_is_reported
 }
@@ -396,6 +476,161 @@ async fn a_command_without_a_quorum_has_an_unknown_outcome<P: Tested>() {
     group.check().await;
 }
 
+async fn writes_continue_in_the_same_epoch_during_a_serialization<P: Tested>() {
+    // A loaded machine can cause an election by itself, which makes an attempt void. A blocked leader voids them all.
+    loop {
+        let mut group = Group::<P>::of(3).await;
+        let mut blocked = Vec::new();
+        for id in 1..=3 {
+            blocked.push(group.write_until_blocked(id).await);
+        }
+        let before = group.replicas[&1].view().await.unwrap();
+        // A follower that hears no leader for this long starts an election.
+        let election_at = Instant::now() + config(1, Start::Restart).protocol.election_max.into();
+        while Instant::now() < election_at {
+            group.write(20).await;
+        }
+        group.check().await;
+        let after = group.replicas[&1].view().await.unwrap();
+
+        drop(blocked);
+        group.compact().await;
+        group.check().await;
+        if after.epoch == before.epoch {
+            return;
+        }
+    }
+}
+
+async fn writes_continue_during_a_serialization_for_a_new_replica<P: Tested>() {
+    let mut group = Group::<P>::of(1).await;
+    group.compact().await;
+    // Without saves, the next serialization is the one for the learner.
+    group.stop(1).await.unwrap();
+    group.configure = |config| config.snapshot_after_bytes = u64::MAX;
+    group.open(1, Start::Restart).await.unwrap();
+    let blocked = group.block(1);
+    group.change(ConfigChange::AddLearner(NodeId(2)), |config| config.contains(NodeId(2))).await;
+    group.open(2, Start::Join).await.unwrap();
+    // It is not among the replicas that get commands, because each would wait for a leader.
+    let learner = group.replicas.remove(&2).unwrap();
+    while !blocked.has_begun() {
+        pause().await;
+    }
+    group.write(20).await;
+    assert_eq!(learner.view().await.unwrap().applied.0, 0);
+
+    // The learner would repeat these 20 commands if the snapshot had them.
+    drop(blocked);
+    group.replicas.insert(2, learner);
+    group.check().await;
+    assert_eq!(read(&group.replicas[&2]).await, read(&group.replicas[&1]).await);
+}
+
+async fn a_stop_waits_for_a_serialization_and_saves_the_copied_state<P: Tested>() {
+    let mut group = Group::<P>::of(1).await;
+    let blocked = group.write_until_blocked(1).await;
+    group.write(20).await;
+    let replica = group.replicas.remove(&1).unwrap();
+    let mut watch = replica.watch_leader();
+    let stop = tokio::spawn(async move { replica.stop().await });
+    while watch.next().await.is_some() {}
+    pause().await;
+    assert!(!stop.is_finished());
+    assert!(!has_snapshot(&group.disks[&1]));
+
+    drop(blocked);
+    stop.await.unwrap().unwrap();
+    assert!(has_snapshot(&group.disks[&1]));
+    // The replica would repeat the last 20 commands if the snapshot had them.
+    group.open(1, Start::Restart).await.unwrap();
+    group.check().await;
+}
+
+fn has_snapshot(disk: &MemDisk) -> bool {
+    disk.list("").unwrap().iter().any(|name| name == "snapshot")
+}
+
+async fn a_snapshot_is_installed_during_the_serialization_of_an_older_one<P: Tested>() {
+    let mut group = Group::<P>::of(3).await;
+    let blocked = group.write_until_blocked(3).await;
+    let isolated = group.replicas.remove(&3).unwrap();
+    for peer in [1, 2] {
+        group.network.cut(NodeId(3), NodeId(peer));
+    }
+    group.compact().await;
+    let missed = isolated.view().await.unwrap().last.index.next();
+    let restores = || group.probes[&3].restores.load(Ordering::Relaxed);
+    let restores_before = restores();
+    for peer in [1, 2] {
+        group.network.heal(NodeId(3), NodeId(peer));
+    }
+    while restores() == restores_before {
+        pause().await;
+    }
+
+    drop(blocked);
+    while isolated.view().await.unwrap().base.index < missed {
+        pause().await;
+    }
+    // Without peers, the replica has only what it saved last, which must be the newer snapshot.
+    group.replicas.insert(3, isolated);
+    for id in 1..=3 {
+        group.stop(id).await.unwrap();
+    }
+    group.open(3, Start::Restart).await.unwrap();
+    assert!(group.replicas[&3].view().await.unwrap().applied >= missed);
+    group.open(1, Start::Restart).await.unwrap();
+    group.check().await;
+}
+
+async fn a_panic_during_a_serialization_is_reported_and_loses_nothing<P: Tested>() {
+    let mut group = Group::<P>::of(1).await;
+    group.compact().await;
+    group.on_serialization(1, || panic!("cannot serialize"));
+    while group.results.last() != Some(&Err(CallError::Stopped)) {
+        group.propose_everywhere().await;
+    }
+    let exit = group.stop(1).await;
+    assert!(matches!(&exit, Err(ExitError::Panicked(message)) if message == "cannot serialize"), "{exit:?}");
+    group.open(1, Start::Restart).await.unwrap();
+    group.check().await;
+}
+
+async fn a_watch_reports_the_current_leader_once<P: Tested>() {
+    let mut group = Group::<P>::of(1).await;
+    group.write(1).await;
+    let mut watch = group.replicas[&1].watch_leader();
+    let epoch = group.replicas[&1].view().await.unwrap().epoch;
+    assert_eq!(watch.next().await, Some(RoleChange { role: Role::Leader, leader: Some(NodeId(1)), epoch }));
+    group.write(1).await;
+    assert_eq!(cancel_at(0, watch.next()).await, None);
+}
+
+async fn a_watch_reports_the_next_leader_and_the_stop<P: Tested>() {
+    let mut group = Group::<P>::of(3).await;
+    group.check().await;
+    let old = group.replicas[&1].leader().await.unwrap();
+    let mut old_watch = group.replicas[&old.0].watch_leader();
+    let mut watch = group.replicas[&(old.0 % 3 + 1)].watch_leader();
+
+    group.stop(old.0).await.unwrap();
+    assert_eq!(old_watch.next().await, None);
+    assert_eq!(old_watch.next().await, None);
+    let mut last = watch.next().await.unwrap();
+    while last.leader.is_none_or(|leader| leader == old) {
+        last = watch.next().await.unwrap();
+    }
+
+    // The last replica is no quorum, so it loses its leader.
+    let other = (old.0 + 1) % 3 + 1;
+    group.stop(other).await.unwrap();
+    while last.leader.is_some() {
+        last = watch.next().await.unwrap();
+    }
+    assert_ne!(last.role, Role::Leader);
+}
+
 async fn a_directory_opens_only_for_its_owner<P: Tested>() {
     let dir = TempDir::new("owner");
     let restart = || config(1, Start::Restart);
@@ -464,6 +699,23 @@ async fn a_snapshot_waits_for_disk_space<P: Tested>() {
     }
     disk.set_capacity(None);
     group.compact().await;
+    group.check().await;
+}
+
+async fn a_snapshot_that_waits_for_disk_space_does_not_delay_one_for_a_peer<P: Tested>() {
+    let mut group = Group::<P>::of(1).await;
+    group.compact().await;
+    let blocked = group.write_until_blocked(1).await;
+    group.change(ConfigChange::AddLearner(NodeId(2)), |config| config.contains(NodeId(2))).await;
+    let disk = group.disks[&1].clone();
+    disk.set_capacity(Some(0));
+    drop(blocked);
+
+    group.open(2, Start::Join).await.unwrap();
+    while group.probes[&2].restores.load(Ordering::Relaxed) == 0 {
+        pause().await;
+    }
+    disk.set_capacity(None);
     group.check().await;
 }
 

@@ -10,14 +10,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use triune_consensus::driver::{Driver, DriverConfig, DriverHandle, MemLog, OutputSink};
-use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, Token};
+use triune_consensus::replica::{
+    App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, SnapshotToSend, Token,
+};
 use triune_consensus::{
-    Config, Configuration, Effect, Effects, Entry, Gate, Input, Proposal, ProposalId, Protocol, Recovered, Role,
+    Config, Configuration, ENTRY_OVERHEAD_BYTES, Effect, Effects, Entry, Gate, Input, Proposal, ProposalId, Protocol,
+    Recovered, Role,
 };
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
 
-use crate::load::{COMPACT_EVERY, Cluster, Stats, closed_loop, cpu_time, histogram, payload};
+use crate::load::{COMPACT_EVERY, Cluster, PAYLOAD, Stats, closed_loop, cpu_time, histogram, payload};
 use crate::{WARM_UP, two_workers};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -27,7 +30,8 @@ fn formed() -> Recovered {
 }
 
 fn config(node: NodeId) -> Config {
-    Config { keep_bytes: COMPACT_EVERY * 128, ..Config::new(GroupId(0), node, node.0) }
+    let keep_bytes = COMPACT_EVERY * (PAYLOAD + ENTRY_OVERHEAD_BYTES) as u64;
+    Config { keep_bytes, ..Config::new(GroupId(0), node, node.0) }
 }
 
 /// A core behind its gate, its log and its state machine, which counts.
@@ -221,8 +225,9 @@ impl App for Count {
         self.0
     }
 
-    fn snapshot(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.0.to_le_bytes())
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        let count = self.0;
+        move || Bytes::copy_from_slice(&count.to_le_bytes())
     }
 
     fn restore(&mut self, state: Bytes) -> Result<(), AppError> {
@@ -260,6 +265,7 @@ struct Sink {
     applied: Vec<(Token, u64)>,
     answers: Vec<(oneshot::Sender<u64>, u64)>,
     leads: mpsc::Sender<usize>,
+    snapshots: mpsc::UnboundedSender<SnapshotToSend>,
     at: usize,
 }
 
@@ -268,6 +274,7 @@ impl<D> OutputSink<ReplicaOutput<u64, u64, D>> for Sink {
         match output {
             ReplicaOutput::Applied { token, response, .. } => self.applied.push((token, response)),
             ReplicaOutput::Role(change) if change.role == Role::Leader => drop(self.leads.try_send(self.at)),
+            ReplicaOutput::Serialize(snapshot) => drop(self.snapshots.send(snapshot)),
             _ => {}
         }
     }
@@ -318,16 +325,20 @@ where
         transport.deliver_to(Arc::new(driver.event_sink()));
         let room = Arc::downgrade(&transport);
         driver.on_capacity(move || room.upgrade().iter().for_each(|transport| transport.resume()));
+        let (snapshots, to_serialize) = mpsc::unbounded_channel();
         let sink = Sink {
             waiters: Arc::clone(&waiters[at]),
             applied: Vec::new(),
             answers: Vec::new(),
             leads: leads.clone(),
+            snapshots,
             at,
         };
         let replica = replica.expect("the settings are valid");
         let handle = driver.start_on(runtime.handle(), replica, MemLog::new().open(), transport, sink);
-        handles.push(handle.expect("threads can be spawned"));
+        let handle = handle.expect("threads can be spawned");
+        runtime.spawn(serialize(to_serialize, handle.clone()));
+        handles.push(handle);
     }
     runtime.block_on(async {
         let at = led.recv().await.expect("a leader is elected");
@@ -339,4 +350,11 @@ where
         }
         stats
     })
+}
+
+/// Serializes snapshots for a follower that lags behind the log. Otherwise that follower would drop out of the run.
+async fn serialize(mut snapshots: mpsc::UnboundedReceiver<SnapshotToSend>, handle: DriverHandle<ReplicaRequest<()>>) {
+    while let Some(snapshot) = snapshots.recv().await {
+        let _stopped = handle.request_wait(ReplicaRequest::Serialized(snapshot.serialize())).await;
+    }
 }

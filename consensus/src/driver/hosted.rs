@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  calls ──────▶ driver, with the Replica ──▶ Router ─┬─ responses ──▶ calls
-//!  transport ──▶    ▲                                 └─ Save ──▶ saver thread ──▶ snapshot file
-//!                   └────────────────── Saved ────────────────────────┘
+//!  transport ──▶    ▲                                 └─ Save, Serialize ──▶ saver thread ──▶ snapshot file
+//!                   └───────────────────── Saved, Serialized ───────────────────┘
 //! ```
 //!
 //! 1. Each call completes, even if the driver exits while it waits.
@@ -14,6 +14,7 @@ mod calls;
 mod config;
 mod directory;
 mod error;
+mod leader;
 mod saver;
 
 use std::fmt;
@@ -33,24 +34,27 @@ use self::calls::Calls;
 pub use self::config::{HostedConfig, Start};
 use self::directory::{Directory, random};
 pub use self::error::{CallError, ExitError, OpenError};
+pub use self::leader::LeaderWatch;
 use self::saver::{Job, Saver};
 use super::{Driver, DriverExit, DriverHandle, DriverStats, OutputSink};
 use crate::replica::{App, OutputOf, Replica, ReplicaOutput, ReplicaRequest, Token};
-use crate::{AdminError, AdminOp, Config, ConfigChange, Protocol, View};
+use crate::{AdminError, AdminOp, Config, ConfigChange, Protocol, RoleChange, View};
 
 /// A running replica of the application `A`, with the protocol `P`. Clones share it, and dropping the last one stops it.
 ///
 /// It neither forwards commands to the leader nor distributes addresses: give each transport the addresses of all
 /// other replicas, with [`Transport::set_peer`]. `triune-member` does both.
 ///
-/// The methods of [`App`] run on the replica's own thread. Each must take much less than an election timeout.
+/// The methods of [`App`] run on the replica's own thread. Each must take much less than an election timeout. The
+/// function that [`App::snapshot`] returns runs on another thread, and may take longer.
 ///
 /// # Cancel safety
 /// Every call can be dropped. A dropped write takes effect once or not at all, as after [`CallError::Unknown`].
 pub struct Hosted<P: Protocol, A: App> {
     driver: Arc<StopOnDrop<ReplicaRequest<A::Query>>>,
     calls: Arc<Calls<OutputOf<P, A>>>,
-    leader: watch::Receiver<Option<NodeId>>,
+    /// `None` once the replica has stopped.
+    role: watch::Receiver<Option<RoleChange>>,
     exit: watch::Receiver<Option<Result<(), ExitError>>>,
     timeout: Duration,
     command_bytes_max: usize,
@@ -181,9 +185,18 @@ impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A>
     /// # Errors
     /// [`CallError::Stopped`].
     pub async fn leader(&self) -> Result<NodeId, CallError> {
-        let mut leader = self.leader.clone();
-        let known = leader.wait_for(Option::is_some).await;
-        known.ok().and_then(|leader| *leader).ok_or(CallError::Stopped)
+        let mut watch = self.watch_leader();
+        while let Some(change) = watch.next().await {
+            if let Some(leader) = change.leader {
+                return Ok(leader);
+            }
+        }
+        Err(CallError::Stopped)
+    }
+
+    /// Returns a watch that reports the current leader, and then its changes.
+    pub fn watch_leader(&self) -> LeaderWatch {
+        LeaderWatch::new(self.role.clone())
     }
 
     /// Returns the driver's counters.
@@ -191,8 +204,8 @@ impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A>
         self.driver.0.stats()
     }
 
-    /// Finishes the writes to the disk and stops the replica, then returns as [`Hosted::stopped`] does. Commands that
-    /// still wait for other replicas get [`CallError::Unknown`].
+    /// Finishes the writes to the disk, including a snapshot in progress, and stops the replica. Then it returns as
+    /// [`Hosted::stopped`] does. Commands that still wait for other replicas get [`CallError::Unknown`].
     ///
     /// # Errors
     /// If the replica has failed.
@@ -214,9 +227,10 @@ impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A>
     fn start(opened: Opened<P, A>, transport: Arc<dyn Transport>) -> std::io::Result<Self> {
         let Opened { config, directory, wal, replica } = opened;
         let calls = Arc::new(Calls::new());
-        let (report_leader, leader) = watch::channel(replica.view().leader);
+        let View { role, leader, epoch, .. } = replica.view();
+        let (report_role, role) = watch::channel(Some(RoleChange { role, leader, epoch }));
         let (submit_job, jobs) = mpsc::channel();
-        let router = Router::<P, A> { calls: Arc::clone(&calls), leader: report_leader, jobs: submit_job };
+        let router = Router::<P, A> { calls: Arc::clone(&calls), role: report_role, jobs: submit_job };
         let handle = Driver::new(config.driver.clone()).start(replica, wal.into(), Arc::clone(&transport), router)?;
         let driver = Arc::new(StopOnDrop(handle.clone()));
 
@@ -224,7 +238,7 @@ impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A>
         let saver = saver.spawn(format!("{}-snapshot", config.driver.name))?;
         let (report_exit, exit) = watch::channel(None);
         tokio::spawn(supervise(StopOnDrop(handle), saver, transport, report_exit));
-        Ok(Self { driver, calls, leader, exit, timeout: config.timeout, command_bytes_max: config.command_bytes_max })
+        Ok(Self { driver, calls, role, exit, timeout: config.timeout, command_bytes_max: config.command_bytes_max })
     }
 
     async fn admin_before(&self, deadline: Pin<&mut Sleep>, op: AdminOp) -> Result<(), CallError> {
@@ -259,7 +273,7 @@ impl<P: Protocol, A: App> Clone for Hosted<P, A> {
         Self {
             driver: Arc::clone(&self.driver),
             calls: Arc::clone(&self.calls),
-            leader: self.leader.clone(),
+            role: self.role.clone(),
             exit: self.exit.clone(),
             ..*self
         }
@@ -268,7 +282,7 @@ impl<P: Protocol, A: App> Clone for Hosted<P, A> {
 
 impl<P: Protocol, A: App> fmt::Debug for Hosted<P, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hosted").field("leader", &*self.leader.borrow()).finish_non_exhaustive()
+        f.debug_struct("Hosted").field("role", &*self.role.borrow()).finish_non_exhaustive()
     }
 }
 
@@ -295,7 +309,7 @@ impl<P: Protocol, A: App> Opened<P, A> {
 /// Passes each output of the replica to its consumer.
 struct Router<P: Protocol, A: App> {
     calls: Arc<Calls<OutputOf<P, A>>>,
-    leader: watch::Sender<Option<NodeId>>,
+    role: watch::Sender<Option<RoleChange>>,
     /// Sending fails only after the saver has failed, which stops the replica.
     jobs: mpsc::Sender<Job>,
 }
@@ -311,9 +325,10 @@ impl<P: Protocol<Detail: Send> + 'static, A: App> OutputSink<OutputOf<P, A>> for
             | ReplicaOutput::Admin { token, .. }
             | ReplicaOutput::View { token, .. } => self.calls.respond(token, output),
             ReplicaOutput::Role(change) => {
-                self.leader.send_replace(change.leader);
+                self.role.send_replace(Some(change));
             }
-            ReplicaOutput::Save(state) => drop(self.jobs.send(Job::Save(state))),
+            ReplicaOutput::Save(snapshot) => drop(self.jobs.send(Job::Save(snapshot))),
+            ReplicaOutput::Serialize(snapshot) => drop(self.jobs.send(Job::Serialize(snapshot))),
             ReplicaOutput::LogLost => drop(self.jobs.send(Job::Retire)),
         }
     }
@@ -322,7 +337,7 @@ impl<P: Protocol<Detail: Send> + 'static, A: App> OutputSink<OutputOf<P, A>> for
 impl<P: Protocol, A: App> Drop for Router<P, A> {
     /// The driver has closed its inbox by now, so no later call can wait for a response.
     fn drop(&mut self) {
-        self.leader.send_replace(None);
+        self.role.send_replace(None);
         self.calls.fail_all();
     }
 }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use triune_consensus::raft::{Raft, RaftDetail, RaftMsg};
+use triune_consensus::raft::{AppendOutcome, Raft, RaftDetail, RaftMsg};
 use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, Token};
 use triune_consensus::{
     Config, Configuration, Entry, EntryKind, Epoch, FRAME_HEADER_BYTES, FRAME_VERSION, Index, Machine as _,
@@ -34,8 +34,9 @@ impl App for Journal {
         self.0.clone()
     }
 
-    fn snapshot(&self) -> Bytes {
-        self.0.iter().flat_map(|n| n.to_be_bytes()).collect()
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        let journal = self.0.clone();
+        move || journal.iter().flat_map(|n| n.to_be_bytes()).collect()
     }
 
     fn restore(&mut self, mut state: Bytes) -> Result<(), AppError> {
@@ -110,12 +111,53 @@ impl Follower {
 
     /// The leader's state of `journal` at `index` arrives whole.
     fn receive(&mut self, journal: &Journal, index: Index) {
-        let (state, config) = (journal.snapshot(), Configuration::of([LEADER, NodeId(2), ME]));
+        let (state, config) = (journal.snapshot()(), Configuration::of([LEADER, NodeId(2), ME]));
         let position = Position { epoch: TERM, index };
         let descriptor = SnapshotDescriptor { position, config, config_index: Index::ZERO };
         let meta = SnapshotMeta { descriptor, bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
         self.inject(&RaftMsg::Offer { term: TERM, meta: Box::new(meta) });
         self.inject(&RaftMsg::Chunk { term: TERM, position, offset: 0, data: state });
+    }
+
+    /// Wins the election after `term`, and commits the barrier with the help of `LEADER`.
+    fn lead_after(&mut self, term: Epoch) {
+        let (prev, commit) = (self.replica.view().last, self.replica.view().commit);
+        self.inject(&RaftMsg::Append { term, prev, commit, matched: commit, entries: Vec::new() });
+        self.inject(&RaftMsg::TimeoutNow { term });
+        self.inject(&RaftMsg::VoteReply { term: term.next(), granted: true });
+        self.commit_all();
+    }
+
+    /// As the leader, commits one command. Discards its response.
+    fn write(&mut self) {
+        let head = Bytes::copy_from_slice(&[0; 8]);
+        self.step(MachineInput::Request(ReplicaRequest::Propose { token: Token(0), head, sections: Vec::new() }));
+        self.commit_all();
+        self.outputs.retain(|output| !matches!(output, ReplicaOutput::Applied { .. }));
+    }
+
+    fn commit_all(&mut self) {
+        let view = self.replica.view();
+        self.inject(&RaftMsg::AppendReply { term: view.epoch, outcome: AppendOutcome::Matched(view.last.index) });
+        assert_eq!(self.replica.applied(), view.last);
+    }
+
+    /// As the leader, gets a peer's request for a snapshot.
+    fn ask_for_snapshot(&mut self) {
+        self.inject(&RaftMsg::SnapshotRequest { term: self.replica.view().epoch, at_least: Index(1) });
+    }
+
+    /// Responds to the only output, a `Serialize`, and returns the snapshot that the peer is then offered.
+    fn serialize(&mut self) -> SnapshotMeta {
+        let outputs = self.outputs();
+        let snapshot = match <[Output; 1]>::try_from(outputs) {
+            Ok([ReplicaOutput::Serialize(snapshot)]) => snapshot,
+            other => panic!("{other:?}"),
+        };
+        self.sent.clear();
+        self.step(MachineInput::Request(ReplicaRequest::Serialized(snapshot.serialize())));
+        let offered = |msg: &RaftMsg| if let RaftMsg::Offer { meta, .. } = msg { Some((**meta).clone()) } else { None };
+        self.sent.iter().find_map(offered).unwrap()
     }
 
     fn outputs(&mut self) -> Vec<Output> {
@@ -141,7 +183,7 @@ fn a_snapshot_is_output_for_saving_before_it_serves_a_read() {
         other => panic!("{other:?}"),
     }
     assert_eq!(follower.base(), Index::ZERO, "what is not saved does not count");
-    follower.step(MachineInput::Request(ReplicaRequest::Saved));
+    follower.step(MachineInput::Request(ReplicaRequest::Saved { bytes: 16 }));
     assert_eq!(follower.base(), Index(5));
 }
 
@@ -165,7 +207,7 @@ fn a_read_beyond_a_snapshot_waits_for_its_entry() {
     follower.receive(&Journal(vec![1, 2]), Index(5));
     let outputs = follower.outputs();
     assert!(matches!(outputs.as_slice(), [ReplicaOutput::Save(_)]), "{outputs:?}");
-    follower.step(MachineInput::Request(ReplicaRequest::Saved));
+    follower.step(MachineInput::Request(ReplicaRequest::Saved { bytes: 16 }));
     assert!(follower.outputs().is_empty());
     let (prev, next) = (Position { epoch: TERM, index: Index(5) }, Position { epoch: TERM, index: Index(6) });
     let head = Bytes::copy_from_slice(&3_u64.to_be_bytes());
@@ -175,6 +217,44 @@ fn a_read_beyond_a_snapshot_waits_for_its_entry() {
         [ReplicaOutput::QueryResult { token: Token(7), answer: Ok(journal) }] => assert_eq!(journal, &[1, 2, 3]),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn a_peer_is_offered_the_state_at_its_request_and_no_save_overtakes_that() {
+    let mut replica = Follower::of(ReplicaConfig { save_every: 3, ..ReplicaConfig::default() });
+    replica.lead_after(TERM);
+    replica.write();
+    replica.ask_for_snapshot();
+    // A save is due from here on.
+    replica.write();
+    let offered = replica.serialize();
+    assert_eq!((offered.descriptor.position.index, offered.bytes), (Index(2), 8));
+    replica.write();
+    let outputs = replica.outputs();
+    assert!(matches!(outputs[..], [ReplicaOutput::Save(_)]), "{outputs:?}");
+}
+
+#[test]
+fn a_serialization_serves_a_later_leadership_too() {
+    let mut replica = Follower::of(ReplicaConfig::default());
+    for term in [1, 3, 5] {
+        replica.lead_after(Epoch(term));
+        replica.ask_for_snapshot();
+    }
+    assert_eq!(replica.serialize().descriptor.position, Position::new(2, 1));
+}
+
+#[test]
+fn a_large_state_is_saved_after_as_many_bytes_of_log() {
+    let mut replica = Follower::of(ReplicaConfig { save_bytes: 1, ..ReplicaConfig::default() });
+    replica.lead_after(TERM);
+    assert!(matches!(replica.outputs()[..], [ReplicaOutput::Save(_)]));
+    // Each command counts as 520 bytes.
+    replica.step(MachineInput::Request(ReplicaRequest::Saved { bytes: 1_000 }));
+    replica.write();
+    assert!(replica.outputs().is_empty());
+    replica.write();
+    assert!(matches!(replica.outputs()[..], [ReplicaOutput::Save(_)]));
 }
 
 /// Figure 8 of the Raft paper: an entry that was overwritten here can still be committed from a peer's log.

@@ -145,8 +145,8 @@ impl App for Stateless {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Bytes {
-        Bytes::new()
+    fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+        Bytes::new
     }
 
     fn restore(&mut self, _: Bytes) -> Result<(), AppError> {

@@ -1,6 +1,8 @@
-//! The thread that writes a hosted replica's snapshots, so that commands do not wait for them.
+//! The thread that serializes a hosted replica's snapshots and writes them, so that commands do not wait for either.
 
-use std::sync::mpsc;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,11 +12,14 @@ use triune_storage::DiskError;
 use super::directory::Directory;
 use super::error::ExitError;
 use crate::driver::handle::DriverHandle;
-use crate::replica::ReplicaRequest;
+use crate::driver::log_thread::panic_message;
+use crate::replica::{ReplicaRequest, SnapshotToSave, SnapshotToSend};
 
-/// A write to the directory. A replica has at most two saves outstanding, which bounds the queue.
+/// Work that is too slow for the replica's thread. A replica has at most three snapshots outstanding, which bounds the
+/// queue.
 pub(super) enum Job {
-    Save(Bytes),
+    Save(SnapshotToSave),
+    Serialize(SnapshotToSend),
     /// The log has lost acknowledged entries.
     Retire,
 }
@@ -32,42 +37,60 @@ impl<Q: Send + 'static> Saver<Q> {
     pub(super) fn spawn(self, name: String) -> std::io::Result<oneshot::Receiver<Result<(), ExitError>>> {
         let (report, result) = oneshot::channel();
         std::thread::Builder::new().name(name).spawn(move || {
-            let _unobserved = report.send(self.run());
+            let end = catch_unwind(AssertUnwindSafe(|| self.run()))
+                .unwrap_or_else(|panic| Err(ExitError::Panicked(panic_message(&*panic))));
+            let _unobserved = report.send(end);
         })?;
         Ok(result)
     }
 
     fn run(mut self) -> Result<(), ExitError> {
-        while let Ok(job) = self.jobs.recv() {
-            match job {
-                Job::Save(state) => self.save(&state).map_err(ExitError::Snapshot)?,
-                Job::Retire => {
-                    if let Err(error) = self.directory.retire() {
-                        tracing::error!(%error, "cannot record the loss of data; do not restart this replica");
-                    }
-                    return Err(ExitError::DataLost);
-                }
+        // States that wait for disk space, oldest first. Other jobs continue meanwhile: the replica that replaces this
+        // one may need a snapshot from it.
+        let mut unsaved = VecDeque::new();
+        loop {
+            let was_full = !unsaved.is_empty();
+            let wait = if was_full { self.space_retry } else { Duration::MAX };
+            match self.jobs.recv_timeout(wait) {
+                Ok(Job::Save(snapshot)) => unsaved.push_back(snapshot.serialize()),
+                Ok(Job::Serialize(snapshot)) => self.serialize_for_peers(snapshot),
+                Ok(Job::Retire) => return Err(self.retire()),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
+            match self.save_all(&mut unsaved) {
+                Err(DiskError::NoSpace { .. }) if was_full => {}
+                Err(error @ DiskError::NoSpace { .. }) => {
+                    let bytes = unsaved.front().map(Bytes::len);
+                    tracing::warn!(%error, bytes, "cannot save a snapshot or compact the log; free disk space");
+                }
+                saved => saved.map_err(ExitError::Snapshot)?,
+            }
+        }
+    }
+
+    /// Saves the states in order, and reports each to the replica. After an error, the unsaved ones remain.
+    fn save_all(&self, unsaved: &mut VecDeque<Bytes>) -> Result<(), DiskError> {
+        while let Some(state) = unsaved.front() {
+            self.directory.save_snapshot(state)?;
+            // A replica that has stopped finds the snapshot at its next start.
+            let _stopped = self.driver.request_blocking(ReplicaRequest::Saved { bytes: state.len() as u64 });
+            unsaved.pop_front();
         }
         Ok(())
     }
 
-    /// Saves `state` and reports that to the replica. On a full disk, it retries until the driver exits.
-    fn save(&self, state: &[u8]) -> Result<(), DiskError> {
-        let mut saved = self.directory.save_snapshot(state);
-        if let Err(error @ DiskError::NoSpace { .. }) = &saved {
-            tracing::warn!(%error, bytes = state.len(), "cannot save a snapshot or compact the log; free disk space");
+    fn serialize_for_peers(&self, snapshot: SnapshotToSend) {
+        // A replica that has stopped sends nothing, so this would only delay its exit.
+        if self.driver.exit().is_none() {
+            let _stopped = self.driver.request_blocking(ReplicaRequest::Serialized(snapshot.serialize()));
         }
-        while let Err(DiskError::NoSpace { .. }) = saved {
-            if self.driver.exit().is_some() {
-                return Ok(());
-            }
-            std::thread::sleep(self.space_retry);
-            saved = self.directory.save_snapshot(state);
+    }
+
+    fn retire(&mut self) -> ExitError {
+        if let Err(error) = self.directory.retire() {
+            tracing::error!(%error, "cannot record the loss of data; do not restart this replica");
         }
-        saved?;
-        // A replica that has stopped finds the snapshot at its next start.
-        let _stopped = self.driver.request_blocking(ReplicaRequest::Saved);
-        Ok(())
+        ExitError::DataLost
     }
 }

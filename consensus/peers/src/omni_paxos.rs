@@ -4,7 +4,7 @@
 //! drains its channel, handles the inputs and sends the resulting messages, as its examples do (which sleep 1 to 10 ms
 //! a turn; this one waits for the channel). Messages travel as Rust values; nothing is encoded. Settings: the defaults,
 //! which put no more than one append into a batch of their own, but join appends that leave in one turn; ticks of 100
-//! ms, so that heartbeats and timeouts match the other libraries'. The log is trimmed by the leader, as the library
+//! ms, so that the election timeout matches the other libraries'. The log is trimmed by the leader, as the library
 //! requires.
 
 use std::collections::VecDeque;
@@ -23,7 +23,7 @@ use crate::{WARM_UP, two_workers};
 
 const NODES: usize = 3;
 const TICK: Duration = Duration::from_millis(100);
-/// As raft-rs here: heartbeats of 200 ms, and an election after a second.
+/// A round of heartbeats takes a second, and an election follows if the leader has missed it.
 const ELECTION_TICKS: u64 = 10;
 
 /// A command: its payload is shared by clones.

@@ -87,7 +87,7 @@ pub mod tasks {
     pub use crate::tasks::cleaner::clean;
     pub use crate::tasks::io::{Finding, TaskError, TaskIo};
     pub use crate::tasks::scheduler::schedule;
-    pub use crate::tasks::simulated::{BucketRequest, BucketResult, IoRequest, SimIo, SimTask};
+    pub use crate::tasks::simulated::{BucketRequest, BucketResult, IoRequest, SimTask, TaskState};
     pub use crate::tasks::tier::{Backlog, Visitor, check_bucket, update_bucket};
 }
 

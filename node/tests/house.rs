@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 12] =
     ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "console", "node"];
 
-/// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its cluster simulation, which
-/// is a separate feature: see [`the_simulation_is_a_feature_of_consensus`].
+/// What each crate may depend on, and what only its tests may. Three have `sim` for a feature that only simulations
+/// use: see [`the_simulation_is_a_separate_feature`].
 fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
     match name {
         "transport" | "storage" => (&[], &["sim"]),
@@ -28,11 +28,10 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
         "consensus" => (&["transport", "storage", "sim"], &["transport", "storage", "sim"]),
         "txn" => (&["transport", "storage", "member"], &["transport", "storage", "sim"]),
         // The tests of snapshots need a state file with chunks, and the queue has the only one.
-        "member" => (&["transport", "storage", "consensus"], &["storage", "sim", "mq"]),
+        "member" => (&["transport", "storage", "sim", "consensus"], &["storage", "sim", "mq"]),
         "listener" => (&["transport", "member"], &[]),
-        "kv" | "cache" | "mq" => {
-            (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
-        }
+        "kv" | "cache" => (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"]),
+        "mq" => (&["transport", "storage", "sim", "consensus", "member", "listener", "txn"], &["storage", "sim"]),
         "console" => (&["transport", "member", "listener", "txn", "kv", "cache", "mq"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),
@@ -79,16 +78,17 @@ fn dependencies_point_only_where_the_design_allows() {
     assert!(seen >= 10, "only {seen} dependencies found: the manifests are no longer understood");
 }
 
-/// Users of the consensus crate build the simulator only with the feature `world`, which no other feature enables.
+/// Users of a crate build `sim` only with one feature, which no other feature enables.
 #[test]
-fn the_simulation_is_a_feature_of_consensus() {
-    let manifest = manifest("consensus");
-    assert_eq!(manifest["dependencies"]["triune-sim"]["optional"].as_bool(), Some(true));
-    let features = manifest["features"].as_table().unwrap();
-    for (name, needs) in features {
-        let needs: Vec<_> = needs.as_array().unwrap().iter().map(|need| need.as_str().unwrap()).collect();
-        assert_eq!(needs.contains(&"dep:triune-sim"), name == "world", "{name} builds the simulator");
-        assert!(!needs.contains(&"world"), "{name} builds the cluster simulation");
+fn the_simulation_is_a_separate_feature() {
+    for (owner, feature) in [("consensus", "world"), ("member", "testing"), ("mq", "testing")] {
+        let manifest = manifest(owner);
+        assert_eq!(manifest["dependencies"]["triune-sim"]["optional"].as_bool(), Some(true));
+        for (name, needs) in manifest["features"].as_table().unwrap() {
+            let needs: Vec<_> = needs.as_array().unwrap().iter().map(|need| need.as_str().unwrap()).collect();
+            assert_eq!(needs.contains(&"dep:triune-sim"), name == feature, "{owner}/{name} builds the simulator");
+            assert!(!needs.contains(&feature), "{owner}/{name} enables {feature}");
+        }
     }
 }
 

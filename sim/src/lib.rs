@@ -12,6 +12,7 @@
 //! | [`EventQueue`], [`Clock`] | virtual time, true and as each node sees it |
 //! | [`Net`], [`Topology`] | frame delay and loss, link sessions, full and partial partitions |
 //! | [`SimDisk`] | live and durable bytes and names, power cuts, faults; a `storage::Disk` |
+//! | [`Executor`], [`SimIo`] | polls `async` tasks, and turns their I/O into requests |
 //! | [`Swarm`], [`Chaos`], [`Fault`] | a schedule of survivable faults for each seed |
 //! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
 //! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
@@ -89,6 +90,7 @@ pub mod checker;
 mod clock;
 mod counters;
 mod disk;
+mod executor;
 pub mod explore;
 mod faults;
 mod net;
@@ -102,6 +104,7 @@ pub use cancel::cancel_at;
 pub use clock::Clock;
 pub use counters::{Counters, NeverHappened};
 pub use disk::{DiskFaults, DiskOp, DiskStats, SimDisk};
+pub use executor::{Executor, SimIo};
 pub use faults::{Chaos, Fault, FaultClass, Swarm};
 pub use net::{Arrival, Delivery, Net, NetConfig, NetEvent, NetStats, Rejected, Topology};
 pub use queue::EventQueue;

@@ -2,15 +2,13 @@
 //! resumes and with what result. Dropping it simulates a crash.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
 use std::ops::Range;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use triune_member::api::{Call, RequestError, Time};
+use triune_sim::{Executor, SimIo};
 use triune_transport::GroupId;
 
 use super::io::{Finding, TaskError, TaskIo};
@@ -18,17 +16,14 @@ use crate::store::QueueReply;
 use crate::store::requests::QueueCall;
 
 /// A task that makes progress only in [`Self::resume`].
-pub struct SimTask<'a> {
-    future: Pin<Box<dyn Future<Output = ()> + 'a>>,
-    io: Rc<SimIo>,
-}
+pub struct SimTask<'a>(Executor<'a, TaskState, IoRequest>);
 
-/// The [`TaskIo`] of a [`SimTask`].
-pub struct SimIo {
+/// What a [`SimTask`] shares with its test.
+#[derive(Default)]
+pub struct TaskState {
     group: GroupId,
     time: Cell<Option<Time>>,
-    is_leader: Cell<bool>,
-    request: Cell<Option<IoRequest>>,
+    is_follower: Cell<bool>,
     reply: Cell<Option<Result<QueueReply, RequestError>>>,
     bucket_result: Cell<Option<BucketResult>>,
     findings: RefCell<Vec<Finding>>,
@@ -63,26 +58,16 @@ pub type BucketResult = Result<Option<Bytes>, TaskError>;
 
 impl<'a> SimTask<'a> {
     /// Creates a task on a member that believes it leads `group`. The task's result is discarded.
-    pub fn new<T: 'a>(group: GroupId, task: impl AsyncFnOnce(&SimIo) -> T + 'a) -> Self {
-        let io = Rc::new(SimIo {
-            group,
-            time: Cell::default(),
-            is_leader: Cell::new(true),
-            request: Cell::default(),
-            reply: Cell::default(),
-            bucket_result: Cell::default(),
-            findings: RefCell::default(),
-        });
-        let task_io = Rc::clone(&io);
-        let future = Box::pin(async move {
-            task(task_io.as_ref()).await;
-        });
-        Self { future, io }
+    pub fn new<T: 'a>(group: GroupId, task: impl AsyncFnOnce(&SimIo<TaskState, IoRequest>) -> T + 'a) -> Self {
+        let mut executor = Executor::new(TaskState { group, ..TaskState::default() });
+        let io = Arc::clone(&executor.io);
+        executor.spawn(async move { drop(task(&io).await) });
+        Self(executor)
     }
 
     /// Moves the task to a member that does not lead the group.
     pub fn on_follower(self) -> Self {
-        self.io.is_leader.set(false);
+        self.0.io.state.is_follower.set(true);
         self
     }
 
@@ -91,64 +76,51 @@ impl<'a> SimTask<'a> {
     /// # Panics
     /// If the task has ended, or its last request has not been completed.
     pub fn resume(&mut self, time: Option<Time>) -> Option<IoRequest> {
-        self.io.time.set(time);
-        match self.future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(()) => None,
-            Poll::Pending => Some(self.io.request.take().expect("a task awaits only its I/O")),
-        }
+        assert!(!self.0.is_empty(), "the task has ended");
+        self.0.io.state.time.set(time);
+        let request = self.0.poll().pop();
+        assert!(request.is_some() || self.0.is_empty(), "a task awaits only its I/O");
+        request
     }
 
     /// Sets the result of an [`IoRequest::Call`].
     pub fn complete_call(&mut self, reply: Result<QueueReply, RequestError>) {
-        self.io.reply.set(Some(reply));
+        self.0.io.state.reply.set(Some(reply));
     }
 
     /// Sets the result of an [`IoRequest::Bucket`].
     pub fn complete_bucket_request(&mut self, result: BucketResult) {
-        self.io.bucket_result.set(Some(result));
+        self.0.io.state.bucket_result.set(Some(result));
     }
 
     /// Returns what the task has reported since the last call.
     pub fn take_findings(&mut self) -> Vec<Finding> {
-        self.io.findings.take()
+        self.0.io.state.findings.take()
     }
 }
 
-impl SimIo {
-    /// Hands `request` to the caller of [`SimTask::resume`], and returns during the next call.
-    async fn suspend(&self, request: IoRequest) {
-        let mut unsent = Some(request);
-        poll_fn(|_| {
-            let Some(request) = unsent.take() else { return Poll::Ready(()) };
-            self.request.set(Some(request));
-            Poll::Pending
-        })
-        .await;
-    }
-
-    async fn use_bucket(&self, request: BucketRequest) -> BucketResult {
-        self.suspend(IoRequest::Bucket(request)).await;
-        self.bucket_result.take().expect("the request is completed before the task resumes")
-    }
+async fn use_bucket(io: &SimIo<TaskState, IoRequest>, request: BucketRequest) -> BucketResult {
+    io.suspend(IoRequest::Bucket(request)).await;
+    io.state.bucket_result.take().expect("the request is completed before the task resumes")
 }
 
-impl TaskIo for SimIo {
+impl TaskIo for SimIo<TaskState, IoRequest> {
     fn group(&self) -> GroupId {
-        self.group
+        self.state.group
     }
 
     fn time(&self) -> Option<Time> {
-        self.time.get()
+        self.state.time.get()
     }
 
     fn is_leader(&self) -> bool {
-        self.is_leader.get()
+        !self.state.is_follower.get()
     }
 
     async fn call<T>(&self, call: QueueCall<T>) -> Result<T, RequestError> {
-        let QueueCall { call, response } = call.in_group(self.group);
+        let QueueCall { call, response } = call.in_group(self.state.group);
         self.suspend(IoRequest::Call(call)).await;
-        self.reply.take().expect("the call is completed before the task resumes").map(response)
+        self.state.reply.take().expect("the call is completed before the task resumes").map(response)
     }
 
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, TaskError> {
@@ -161,18 +133,18 @@ impl TaskIo for SimIo {
     }
 
     async fn put_object(&self, key: String, object: Bytes) -> Result<(), TaskError> {
-        self.use_bucket(BucketRequest::Put(key, object)).await.map(drop)
+        use_bucket(self, BucketRequest::Put(key, object)).await.map(drop)
     }
 
     async fn get_object(&self, key: String, bytes: Range<u64>) -> Result<Option<Bytes>, TaskError> {
-        self.use_bucket(BucketRequest::Get(key, bytes)).await
+        use_bucket(self, BucketRequest::Get(key, bytes)).await
     }
 
     async fn delete_object(&self, key: String) -> Result<(), TaskError> {
-        self.use_bucket(BucketRequest::Delete(key)).await.map(drop)
+        use_bucket(self, BucketRequest::Delete(key)).await.map(drop)
     }
 
     fn report(&self, finding: Finding) {
-        self.findings.borrow_mut().push(finding);
+        self.state.findings.borrow_mut().push(finding);
     }
 }

@@ -3,13 +3,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use triune_sim::{Executor, SimIo};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use super::coordinator::Coordinator;
@@ -28,8 +26,7 @@ use crate::recovery::archive::{
 ///
 /// It reads the bucket directly, and deletes nothing, so that a simulator can check all cuts at its end.
 pub struct SimArchiver {
-    future: Pin<Box<dyn Future<Output = ()>>>,
-    io: Rc<SimIo>,
+    executor: Executor<'static, State, ArchiverRequest>,
     status: Arc<SharedStatus>,
 }
 
@@ -61,26 +58,21 @@ pub enum ArchiverRequest {
 /// Completes one [`ArchiverRequest`].
 pub struct Responder<T>(oneshot::Sender<T>);
 
-struct SimIo {
+struct State {
     archive: Archive,
     now: Cell<Duration>,
     topology: RefCell<Topology>,
-    requests: RefCell<Vec<ArchiverRequest>>,
 }
 
 impl SimArchiver {
     /// Creates the coordinator of a member that has just started, and leads group 0.
     pub fn new(settings: ArchiveSettings, cluster: ClusterId) -> Self {
-        let io = Rc::new(SimIo {
-            archive: Archive::new(Arc::clone(&settings.store), cluster),
-            now: Cell::default(),
-            topology: RefCell::default(),
-            requests: RefCell::default(),
-        });
+        let archive = Archive::new(Arc::clone(&settings.store), cluster);
+        let mut executor = Executor::new(State { archive, now: Cell::default(), topology: RefCell::default() });
         let status = Arc::new(SharedStatus::default());
-        let coordinator = Coordinator::new(Rc::clone(&io), settings, Arc::clone(&status));
-        let future = Box::pin(async move { coordinator.coordinate().await });
-        Self { future, io, status }
+        let coordinator = Coordinator::new(Arc::clone(&executor.io), settings, Arc::clone(&status));
+        executor.spawn(async move { coordinator.coordinate().await });
+        Self { executor, status }
     }
 
     /// Runs the coordinator until all its tasks wait. Returns their new requests.
@@ -88,11 +80,11 @@ impl SimArchiver {
     /// # Panics
     /// If an earlier request was dropped without a response.
     pub fn resume(&mut self, now: Nanos, topology: Topology) -> Vec<ArchiverRequest> {
-        self.io.now.set(now.into());
-        *self.io.topology.borrow_mut() = topology;
-        let poll = self.future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        assert!(poll.is_pending(), "the coordinator runs until it is dropped");
-        self.io.requests.take()
+        self.executor.io.state.now.set(now.into());
+        *self.executor.io.state.topology.borrow_mut() = topology;
+        let requests = self.executor.poll();
+        assert!(!self.executor.is_empty(), "the coordinator runs until it is dropped");
+        requests
     }
 
     /// Returns the newest cut that the coordinator has reported as archived.
@@ -123,27 +115,25 @@ impl<T> Responder<T> {
     }
 }
 
-impl SimIo {
-    /// Hands a request to the caller of [`SimArchiver::resume`], and waits for its result.
-    async fn suspend<T>(&self, request: impl FnOnce(Responder<T>) -> ArchiverRequest) -> T {
-        let (sender, result) = oneshot::channel();
-        self.requests.borrow_mut().push(request(Responder(sender)));
-        result.await.expect("the simulator keeps each request until it responds")
-    }
+/// Hands a request to the caller of [`SimArchiver::resume`], and waits for its result.
+async fn ask<T>(io: &SimIo<State, ArchiverRequest>, request: impl FnOnce(Responder<T>) -> ArchiverRequest) -> T {
+    let (sender, result) = oneshot::channel();
+    io.submit(request(Responder(sender)));
+    result.await.expect("the simulator keeps each request until it responds")
 }
 
-impl CoordinatorIo for Rc<SimIo> {
+impl CoordinatorIo for Arc<SimIo<State, ArchiverRequest>> {
     fn now(&self) -> Duration {
-        self.now.get()
+        self.state.now.get()
     }
 
     /// The log time stands still, so no object expires.
     fn time(&self) -> Option<Time> {
-        Some(Time { log_ms: 0, wall_offset_ms: self.now.get().as_millis() as i64 })
+        Some(Time { log_ms: 0, wall_offset_ms: self.state.now.get().as_millis() as i64 })
     }
 
     fn topology(&self) -> Topology {
-        self.topology.borrow().clone()
+        self.state.topology.borrow().clone()
     }
 
     /// A member that is down fails its upload instead.
@@ -154,11 +144,11 @@ impl CoordinatorIo for Rc<SimIo> {
     fn record_failure(&self, _: &'static str) {}
 
     async fn sleep(&self, _: Duration) {
-        self.suspend(ArchiverRequest::Sleep).await;
+        ask(self, ArchiverRequest::Sleep).await;
     }
 
     async fn cut(&self, unless_at: BTreeMap<GroupId, u64>) -> Result<CutOutcome, RequestError> {
-        self.suspend(|responder| ArchiverRequest::Cut { unless_at, responder }).await
+        ask(self, |responder| ArchiverRequest::Cut { unless_at, responder }).await
     }
 
     async fn put_entries(
@@ -168,29 +158,29 @@ impl CoordinatorIo for Rc<SimIo> {
         entries: Vec<EntryRange>,
         recipients: String,
     ) -> Result<Vec<EntriesObject>, String> {
-        self.suspend(|responder| ArchiverRequest::PutEntries { member, log_ms, entries, recipients, responder }).await
+        ask(self, |responder| ArchiverRequest::PutEntries { member, log_ms, entries, recipients, responder }).await
     }
 
     async fn put_base(&self, member: NodeId, request: BaseRequest, recipients: String) -> Result<Base, String> {
-        self.suspend(|responder| ArchiverRequest::PutBase { member, request, recipients, responder }).await
+        ask(self, |responder| ArchiverRequest::PutBase { member, request, recipients, responder }).await
     }
 
     async fn probe(&self, member: NodeId) -> Result<(), String> {
-        self.suspend(|responder| ArchiverRequest::Probe { member, responder }).await
+        ask(self, |responder| ArchiverRequest::Probe { member, responder }).await
     }
 
     async fn transfer_leadership(&self, member: NodeId) -> Result<(), RequestError> {
-        self.suspend(|responder| ArchiverRequest::Transfer { member, responder }).await
+        ask(self, |responder| ArchiverRequest::Transfer { member, responder }).await
     }
 
     async fn put_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {
-        self.suspend(|responder| ArchiverRequest::PutManifest { manifest, responder }).await
+        ask(self, |responder| ArchiverRequest::PutManifest { manifest, responder }).await
     }
 
     async fn on_archive<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Archive) -> Result<T, ArchiveError> + Send + 'static,
     ) -> Result<T, ArchiveError> {
-        work(&self.archive)
+        work(&self.state.archive)
     }
 }

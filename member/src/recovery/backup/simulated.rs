@@ -2,15 +2,14 @@
 //! what result.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
+use tokio::sync::oneshot::{self, Receiver, Sender};
+use triune_sim::{Executor, SimIo};
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -25,10 +24,8 @@ use crate::store::list::StoreList;
 /// The backups of one run of a member, and its part in those of others. They make progress only in [`Self::resume`].
 /// Dropping it simulates a crash.
 pub struct SimBackups {
-    io: Arc<SimIo>,
+    executor: Executor<'static, State, BackupRequest>,
     sources: Arc<OpenSources>,
-    tasks: Vec<LocalBoxFuture<'static, ()>>,
-    is_woken: Arc<WakeFlag>,
 }
 
 /// What a [`SimBackups`] sees while it runs.
@@ -48,72 +45,61 @@ pub struct BackupContext {
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum BackupRequest {
     /// A timer.
-    Sleep { duration: Duration, responder: oneshot::Sender<()> },
+    Sleep { duration: Duration, responder: Sender<()> },
     /// A call to the member.
-    Call { call: Box<Call>, wait: WaitPolicy, responder: oneshot::Sender<Result<Reply, RequestError>> },
+    Call { call: Box<Call>, wait: WaitPolicy, responder: Sender<Result<Reply, RequestError>> },
     /// A view of the member's flushed rows.
-    View { groups: Vec<GroupId>, responder: oneshot::Sender<View> },
+    View { groups: Vec<GroupId>, responder: Sender<View> },
     /// A request for [`SimBackups::serve`] on another member.
-    Peer { peer: NodeId, request: Bytes, responder: oneshot::Sender<Bytes> },
+    Peer { peer: NodeId, request: Bytes, responder: Sender<Bytes> },
 }
 
-struct SimIo {
+struct State {
     stores: StoreList,
     context: Mutex<BackupContext>,
-    requests: Mutex<Vec<BackupRequest>>,
 }
-
-#[derive(Default)]
-struct WakeFlag(AtomicBool);
 
 impl SimBackups {
     /// Creates the state of a member that has just started.
     pub fn new(stores: StoreList, disk: Arc<dyn Disk>) -> Self {
-        let io = Arc::new(SimIo { stores, context: Mutex::default(), requests: Mutex::default() });
-        let shared: Io = io.clone();
-        let sources = OpenSources::new(&shared, disk);
-        let expiring = Arc::clone(&sources).expire();
-        let mut backups = Self { io, sources, tasks: Vec::new(), is_woken: Arc::default() };
-        backups.spawn(expiring);
-        backups
+        let mut executor = Executor::new(State { stores, context: Mutex::default() });
+        let io: Io = executor.io.clone();
+        let sources = OpenSources::new(&io, disk);
+        executor.spawn(Arc::clone(&sources).expire());
+        Self { executor, sources }
     }
 
     /// Begins a backup. The result is its file.
-    pub fn begin(&mut self, seed: u64) -> oneshot::Receiver<Result<Vec<u8>, BackupError>> {
+    pub fn begin(&mut self, seed: u64) -> Receiver<Result<Vec<u8>, BackupError>> {
         let (responder, result) = oneshot::channel();
-        let file = take_backup(self.io.clone(), seed);
-        self.spawn(async move {
+        let file = take_backup(self.executor.io.clone(), seed);
+        self.executor.spawn(async move {
             let _abandoned = responder.send(file.await);
         });
         result
     }
 
     /// Begins to serve a [`BackupRequest::Peer`] of another member.
-    pub fn serve(&mut self, request: Bytes, responder: oneshot::Sender<Bytes>) {
+    pub fn serve(&mut self, request: Bytes, responder: Sender<Bytes>) {
         let response = Arc::clone(&self.sources).serve(request);
-        self.spawn(async move {
+        self.executor.spawn(async move {
             let _abandoned = responder.send(response.await);
         });
     }
 
     /// Whether [`Self::resume`] has anything to do.
     pub fn is_ready(&self) -> bool {
-        self.is_woken.0.load(Ordering::Relaxed)
+        self.executor.is_woken()
     }
 
     /// Runs until all tasks wait. Returns their new requests.
     pub fn resume(&mut self, context: BackupContext) -> Vec<BackupRequest> {
-        *self.io.context.lock() = context;
-        let waker = Waker::from(Arc::clone(&self.is_woken));
-        while self.is_woken.0.swap(false, Ordering::Relaxed) {
-            self.tasks.retain_mut(|task| task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        *self.executor.io.state.context.lock() = context;
+        let mut requests = Vec::new();
+        while self.executor.is_woken() {
+            requests.extend(self.executor.poll());
         }
-        std::mem::take(&mut *self.io.requests.lock())
-    }
-
-    fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
-        self.tasks.push(Box::pin(task));
-        self.is_woken.0.store(true, Ordering::Relaxed);
+        requests
     }
 }
 
@@ -131,33 +117,25 @@ async fn take_backup(io: Io, seed: u64) -> Result<Vec<u8>, BackupError> {
     sent.map(|()| file)
 }
 
-impl Wake for WakeFlag {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-impl SimIo {
-    /// Hands a request to the caller of [`SimBackups::resume`].
-    fn request<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> BackupRequest) -> oneshot::Receiver<T> {
-        let (responder, result) = oneshot::channel();
-        self.requests.lock().push(request(responder));
-        result
-    }
+/// Hands a request to the caller of [`SimBackups::resume`].
+fn ask<T>(io: &SimIo<State, BackupRequest>, request: impl FnOnce(Sender<T>) -> BackupRequest) -> Receiver<T> {
+    let (responder, result) = oneshot::channel();
+    io.submit(request(responder));
+    result
 }
 
 #[async_trait]
-impl BackupIo for SimIo {
+impl BackupIo for SimIo<State, BackupRequest> {
     fn stores(&self) -> &StoreList {
-        &self.stores
+        &self.state.stores
     }
 
     fn freeze_ms(&self) -> u64 {
-        self.context.lock().freeze_ms
+        self.state.context.lock().freeze_ms
     }
 
     fn now(&self) -> Duration {
-        self.context.lock().now.into()
+        self.state.context.lock().now.into()
     }
 
     /// It only goes into the header.
@@ -166,33 +144,33 @@ impl BackupIo for SimIo {
     }
 
     fn topology(&self) -> Topology {
-        self.context.lock().topology.clone()
+        self.state.context.lock().topology.clone()
     }
 
     fn is_connected(&self, peer: NodeId) -> bool {
-        self.context.lock().connected.contains(&peer)
+        self.state.context.lock().connected.contains(&peer)
     }
 
     async fn sleep(&self, duration: Duration) {
-        let _expired_early = self.request(|responder| BackupRequest::Sleep { duration, responder }).await;
+        let _expired_early = ask(self, |responder| BackupRequest::Sleep { duration, responder }).await;
     }
 
     async fn call(&self, call: Call, wait: WaitPolicy) -> Result<Reply, RequestError> {
-        let reply = self.request(|responder| BackupRequest::Call { call: Box::new(call), wait, responder });
+        let reply = ask(self, |responder| BackupRequest::Call { call: Box::new(call), wait, responder });
         reply.await.unwrap_or(Err(RequestError::Unknown))
     }
 
     async fn view(&self, groups: Vec<GroupId>) -> Result<View, BackupError> {
-        let view = self.request(|responder| BackupRequest::View { groups, responder });
+        let view = ask(self, |responder| BackupRequest::View { groups, responder });
         view.await.map_err(|_| failed("it has no view"))
     }
 
     async fn call_peer(&self, peer: NodeId, request: Bytes, _: Duration) -> Option<Bytes> {
-        self.request(|responder| BackupRequest::Peer { peer, request, responder }).await.ok()
+        ask(self, |responder| BackupRequest::Peer { peer, request, responder }).await.ok()
     }
 
     fn notify_peer(&self, peer: NodeId, request: Bytes) {
-        drop(self.request(|responder| BackupRequest::Peer { peer, request, responder }));
+        drop(ask(self, |responder| BackupRequest::Peer { peer, request, responder }));
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -1,11 +1,9 @@
 //! Polls the real reader without a runtime. Each I/O call suspends the round until the simulator supplies a response.
 
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
+use triune_sim::{Executor, SimIo};
 
 use crate::source::reader::{End, LogEvent, Outcome, Reader, ReaderIo};
 use crate::source::{Call, Op, OutboxPosition, Page, Settlement, TxnId, View};
@@ -14,8 +12,7 @@ use crate::source::{Call, Op, OutboxPosition, Page, Settlement, TxnId, View};
 pub(super) struct SimReader {
     /// A round holds the lock until it ends or is dropped.
     reader: Arc<tokio::sync::Mutex<Reader>>,
-    round: Option<Pin<Box<dyn Future<Output = End>>>>,
-    io: SimIo,
+    executor: Executor<'static, Mutex<Mailbox>, Polled>,
 }
 
 /// Where a round has paused.
@@ -48,64 +45,56 @@ pub(super) enum Response {
     Done,
 }
 
-#[derive(Clone, Default)]
-struct SimIo(Arc<Mutex<Mailbox>>);
+struct RoundIo(Arc<SimIo<Mutex<Mailbox>, Polled>>);
 
 #[derive(Default)]
-struct Mailbox {
-    request: Option<Request>,
+pub(super) struct Mailbox {
     response: Option<Response>,
-    notes: Vec<LogEvent>,
-    completed: u64,
+    pub(super) notes: Vec<LogEvent>,
+    /// The number of the last completed wait.
+    pub(super) completed: u64,
 }
 
 impl SimReader {
     pub(super) fn new(reader: Reader) -> Self {
-        Self { reader: Arc::new(tokio::sync::Mutex::new(reader)), round: None, io: SimIo::default() }
+        Self { reader: Arc::new(tokio::sync::Mutex::new(reader)), executor: Executor::new(Mutex::default()) }
     }
 
     /// Begins a round. The waits up to the number `requested` have arrived.
     pub(super) fn begin(&mut self, requested: u64) -> Polled {
         let mut reader = Arc::clone(&self.reader).try_lock_owned().expect("the last round is over");
-        let mut io = self.io.clone();
-        self.round = Some(Box::pin(async move { reader.round(&mut io, requested).await.unwrap_or_else(End::Failed) }));
+        let mut io = RoundIo(Arc::clone(&self.executor.io));
+        self.executor.spawn(async move {
+            let end = reader.round(&mut io, requested).await.unwrap_or_else(End::Failed);
+            io.0.submit(Polled::Ended(end));
+        });
         self.poll()
     }
 
     /// Completes the request that the round waits for.
     pub(super) fn resume(&mut self, response: Response) -> Polled {
-        self.io.0.lock().unwrap().response = Some(response);
+        self.mailbox().response = Some(response);
         self.poll()
     }
 
     /// Drops the round at its current `await`.
     pub(super) fn cancel(&mut self) {
-        self.round = None;
+        self.executor.cancel();
     }
 
-    pub(super) fn take_notes(&self) -> Vec<LogEvent> {
-        std::mem::take(&mut self.io.0.lock().unwrap().notes)
-    }
-
-    /// Returns the number of the last completed wait.
-    pub(super) fn completed(&self) -> u64 {
-        self.io.0.lock().unwrap().completed
+    pub(super) fn mailbox(&self) -> MutexGuard<'_, Mailbox> {
+        self.executor.io.state.lock().unwrap()
     }
 
     fn poll(&mut self) -> Polled {
-        let mut round = self.round.take().expect("a round is in progress");
-        if let Poll::Ready(end) = round.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return Polled::Ended(end);
-        }
-        self.round = Some(round);
-        Polled::Waiting(self.io.0.lock().unwrap().request.take().expect("a round awaits only its I/O"))
+        self.executor.poll().pop().expect("a round is in progress, and awaits only its I/O")
     }
 }
 
-impl SimIo {
+impl RoundIo {
     async fn call(&self, request: Request) -> Response {
-        self.0.lock().unwrap().request = Some(request);
-        poll_fn(|_| self.0.lock().unwrap().response.take().map_or(Poll::Pending, Poll::Ready)).await
+        self.0.suspend(Polled::Waiting(request)).await;
+        self.0.state.lock().unwrap().response.take().expect("a round resumes with a response")
     }
 
     async fn propose(&self, request: Request) -> Outcome {
@@ -115,7 +104,7 @@ impl SimIo {
 }
 
 #[async_trait]
-impl ReaderIo for SimIo {
+impl ReaderIo for RoundIo {
     async fn read(&mut self, transactions_max: usize, _bytes_max: usize) -> Result<Page, String> {
         let Response::Page(page) = self.call(Request::Read { transactions_max }).await else { unreachable!() };
         Ok(page)
@@ -170,10 +159,10 @@ impl ReaderIo for SimIo {
     }
 
     fn complete_waits(&mut self, completed: u64) {
-        self.0.lock().unwrap().completed = completed;
+        self.0.state.lock().unwrap().completed = completed;
     }
 
     fn log(&mut self, note: LogEvent) {
-        self.0.lock().unwrap().notes.push(note);
+        self.0.state.lock().unwrap().notes.push(note);
     }
 }

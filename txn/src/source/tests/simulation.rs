@@ -451,7 +451,7 @@ impl Simulation {
             Polled::Ended(end) => process.end = Some(end),
             Polled::Waiting(request) => process.next = Next::Perform(request),
         }
-        for note in process.reader.take_notes() {
+        for note in process.reader.mailbox().notes.drain(..) {
             self.counters.hit(match note {
                 LogEvent::RolledBack { .. } => "went back",
                 LogEvent::Rejected { .. } => "rejected",
@@ -460,7 +460,7 @@ impl Simulation {
             });
             self.notes.push(note);
         }
-        let completed = process.reader.completed() as usize;
+        let completed = process.reader.mailbox().completed as usize;
         for id in process.waits[process.completed..completed].iter().flatten() {
             let facts = &self.transactions[id];
             assert!(facts.was_lost || (facts.is_done && !self.undelivered.contains(id)), "a wait ended before {id}");

@@ -1,3 +1,5 @@
 //! The simulator program.
 
+pub mod labels;
+pub mod scenario;
 pub mod timeline;

@@ -5,7 +5,7 @@ use std::fmt;
 use triune_consensus::paxos::{Accept, Paxos, PaxosDetail, PaxosMsg};
 use triune_consensus::raft::{AppendOutcome, Raft, RaftDetail, RaftMsg};
 use triune_consensus::zab::{Zab, ZabDetail, ZabMsg};
-use triune_consensus::{Entry, EntryKind, Epoch, Position, Protocol, Role, View};
+use triune_consensus::{Entry, EntryKind, Epoch, Index, Position, Protocol, Role, View};
 
 use super::Label;
 
@@ -82,6 +82,10 @@ impl Label for RaftMsg {
             Self::Vote { term, last: end, .. } => format!("RequestVote(t{}, {})", term.0, last(end)),
             Self::VoteReply { term, granted: true } => format!("vote granted(t{})", term.0),
             Self::VoteReply { term, granted: false } => format!("vote rejected(t{})", term.0),
+            // A leader that knows nothing of a follower's log probes it with an empty message.
+            Self::Append { term, prev, matched: Index::ZERO, entries: sent, .. } if sent.is_empty() => {
+                format!("AppendEntries(t{}, after #{})", term.0, prev.index.0)
+            }
             Self::Append { term, commit, entries: sent, .. } if sent.is_empty() => {
                 format!("AppendEntries(t{}, commit #{})", term.0, commit.0)
             }

@@ -3,7 +3,7 @@
 //! Events are placed one by one, each as high as these rules allow:
 //!
 //! 1. An event is below the earlier events of its lane, and a message arrives below its sending.
-//! 2. An event is not above any event of an earlier time. Events of the same time may be side by side.
+//! 2. An event is below all events of an earlier time. Events of the same time may be side by side.
 //! 3. No two texts overlap. Arrows may pass behind them.
 //!
 //! The height therefore shows the order of events, and not their duration. The left margin has the times.
@@ -121,6 +121,7 @@ pub(super) fn arrange(timeline: &Timeline) -> Picture {
     for lane in layout.lanes.values_mut() {
         lane.since = lane.bottom;
     }
+    layout.is_time_due = true;
     for (at, event) in &timeline.events {
         layout.advance(*at);
         layout.place(event);
@@ -157,8 +158,6 @@ struct Layout<'a> {
     is_time_due: bool,
     /// No event of the current time begins above this (rule 2).
     ceiling: i32,
-    /// Where the lowest event so far begins. It becomes the ceiling when the time advances.
-    lowest: i32,
 }
 
 struct Lane {
@@ -206,7 +205,6 @@ impl<'a> Layout<'a> {
             now: Nanos::ZERO,
             is_time_due: false,
             ceiling: 0,
-            lowest: 0,
         }
     }
 
@@ -216,8 +214,8 @@ impl<'a> Layout<'a> {
         }
         self.is_time_due = true;
         self.now = at;
-        self.ceiling = self.lowest;
-        self.taken.retain(|rect| rect.bottom() > self.ceiling - LINE_HEIGHT);
+        self.ceiling = self.bottom() + 4;
+        self.taken.clear();
         for lane in self.lanes.values_mut() {
             lane.broadcast = None;
         }
@@ -250,7 +248,7 @@ impl<'a> Layout<'a> {
     }
 
     fn finish(mut self) -> Picture {
-        self.ceiling = self.lowest;
+        self.ceiling = self.bottom();
         let in_transit = self.messages.iter().filter(|(_, message)| !message.has_ended);
         for id in Vec::from_iter(in_transit.map(|(id, _)| *id)) {
             self.stop_short(id, Fate::InTransit);
@@ -311,7 +309,7 @@ impl<'a> Layout<'a> {
         let Some((from, to)) = self.end(id) else { return };
         let ceiling = self.ceiling;
         let lane = self.lane(to);
-        let tip = Point { x: lane.x, y: (lane.bottom + GAP).max(from.y + DESCENT_MIN).max(ceiling) };
+        let tip = Point { x: lane.x, y: (lane.bottom + GAP).max(from.y + DESCENT_MIN).max(ceiling + 4) };
         lane.bottom = tip.y + 1;
         lane.broadcast = None;
         self.picture.arrows.push(Arrow { fate: Fate::Received, from, to: tip });
@@ -362,7 +360,6 @@ impl<'a> Layout<'a> {
         self.add(kind, rect, text);
         self.mark(rect.y + 4);
         self.ceiling = rect.bottom() + 2;
-        self.lowest = self.ceiling;
         for lane in self.lanes.values_mut() {
             lane.bottom = self.ceiling;
             lane.broadcast = None;
@@ -397,12 +394,10 @@ impl<'a> Layout<'a> {
         self.picture.lines.push(line);
     }
 
-    /// Records that an event begins at `y`. The first event of a time gets that time in the margin, if there is room.
+    /// Writes the time in the margin at `y`, if this is the first event of that time.
     fn mark(&mut self, y: i32) {
-        self.lowest = self.lowest.max(y);
-        let rect = Rect { x: 0, y, width: GUTTER, height: LINE_HEIGHT };
-        let is_last = self.taken.iter().all(|other| other.x > 0 || other.bottom() <= y);
-        if std::mem::take(&mut self.is_time_due) && is_last {
+        if std::mem::take(&mut self.is_time_due) {
+            let rect = Rect { x: 0, y, width: GUTTER, height: LINE_HEIGHT };
             let millis = self.now.0 / 1_000_000;
             self.add(LabelKind::Time, rect, Lines(vec![format!("{}.{:03} s", millis / 1_000, millis % 1_000)]));
         }
@@ -428,7 +423,7 @@ impl<'a> Layout<'a> {
     /// Where the lowest shape so far ends.
     fn bottom(&self) -> i32 {
         let lanes = self.lanes.values().map(|lane| lane.bottom);
-        lanes.chain(self.taken.iter().map(|rect| rect.bottom())).max().unwrap_or(0)
+        lanes.chain(self.taken.iter().map(|rect| rect.bottom())).fold(self.ceiling, i32::max)
     }
 
     fn lane(&mut self, node: NodeId) -> &mut Lane {

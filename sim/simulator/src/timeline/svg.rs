@@ -124,7 +124,7 @@ fn legend(picture: &Picture) -> (Vec<String>, i32) {
     let mut elements = Vec::new();
     let (mut x, mut y) = (MARGIN, picture.height + LEGEND_ROW);
     for (symbol, name) in symbols.into_iter().filter(|(symbol, _)| is_used(*symbol)) {
-        let width = SAMPLE_WIDTH + 8 + measure::width(name);
+        let width = SAMPLE_WIDTH + 10 + measure::width(name);
         if x + width > picture.width - MARGIN {
             (x, y) = (MARGIN, y + LEGEND_ROW);
         }
@@ -137,7 +137,7 @@ fn legend(picture: &Picture) -> (Vec<String>, i32) {
                 Some(line(&Line { kind, top: Point { x: x + SAMPLE_WIDTH - 4, y: y - 9 }, bottom: y + 9 }))
             }
         });
-        elements.push(format!(r#"<text x="{}" y="{}" class="legend">{name}</text>"#, x + SAMPLE_WIDTH + 8, y + 4));
+        elements.push(format!(r#"<text x="{}" y="{}" class="legend">{name}</text>"#, x + SAMPLE_WIDTH + 10, y + 4));
         x += width + 16;
     }
     (elements, y + LEGEND_ROW / 2)

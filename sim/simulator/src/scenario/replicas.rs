@@ -189,7 +189,12 @@ impl<S: Subject + Vocabulary> Member<S> {
             self.unsynced.push(format!("delete from #{}", first.0));
         }
         if !batch.entries.is_empty() {
-            self.unsynced.push(labels::entries(&batch.entries));
+            let is_after_deletion = self.unsynced.last().is_some_and(|last| last.starts_with("delete"));
+            self.unsynced.push(format!(
+                "{}{}",
+                if is_after_deletion { "append " } else { "" },
+                labels::entries(&batch.entries)
+            ));
         }
         if batch.state.is_some() {
             let fields = S::hard_state(&self.node.up().view());

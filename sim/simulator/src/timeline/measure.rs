@@ -8,11 +8,15 @@ pub(super) const LINE_HEIGHT: i32 = 16;
 pub(super) struct Lines(pub(super) Vec<String>);
 
 impl Lines {
-    /// Breaks `text` at spaces into lines of at most `width_max` pixels. A longer word is broken anywhere.
+    /// Breaks `text` into lines of at most `width_max` pixels: after a comma or semicolon if that is enough, else at a
+    /// space, and else anywhere.
     pub(super) fn wrap(text: &str, width_max: i32) -> Self {
         let mut lines = Vec::new();
         let mut line = String::new();
-        for word in text.split_whitespace() {
+        let fits = |clause: &str| width(clause) <= width_max;
+        let clauses = text.split_inclusive(", ").flat_map(|part| part.split_inclusive("; ")).map(str::trim);
+        let words = clauses.flat_map(|clause| clause.split(move |letter| letter == ' ' && !fits(clause)));
+        for word in words.filter(|word| !word.is_empty()) {
             if !line.is_empty() && width(&format!("{line} {word}")) > width_max {
                 lines.push(std::mem::take(&mut line));
             }

@@ -14,8 +14,7 @@ const STYLE: &str = r#"<style>
   text.title { font-size: 16px; font-weight: bold } text.heading { font-weight: bold }
   text.time { font-size: 11px; fill: var(--dim) } text.legend { fill: var(--dim); text-anchor: start }
   text.note, text.caption { font-style: italic } text.fault, text.network, text.violation { fill: var(--bad) }
-  text.message, text.caption, text.network { paint-order: stroke; stroke-width: 5; stroke-linejoin: round }
-  text.message { stroke: var(--paper) } text.caption { stroke: var(--box) } text.network { stroke: var(--fault) }
+  text.message { paint-order: stroke; stroke: var(--paper); stroke-width: 6; stroke-linejoin: round }
   rect { fill: var(--paper) } rect.heading, rect.caption { fill: var(--box) } rect.network { fill: var(--fault) }
   rect.heading, rect.role, rect.write, rect.decision { stroke: var(--dim) } rect.note { stroke: var(--lane) }
   rect.role { fill: var(--role) } rect.write { fill: var(--write) } rect.decision { fill: var(--decision) }
@@ -34,9 +33,6 @@ const STYLE: &str = r#"<style>
 const LEGEND_ROW: i32 = 22;
 
 pub(super) fn document(title: &str, picture: &Picture) -> String {
-    // Bands lie behind the arrows that cross them. Boxes and all text lie in front.
-    let (bands, boxes): (Vec<_>, Vec<_>) =
-        picture.labels.iter().partition(|label| matches!(label.kind, LabelKind::Caption | LabelKind::Network));
     let (legend, bottom) = legend(picture);
     let (width, height) = (picture.width, bottom + MARGIN);
     let size = format!(r#"width="{width}" height="{height}""#);
@@ -48,9 +44,8 @@ pub(super) fn document(title: &str, picture: &Picture) -> String {
         format!("<rect {size}/>"),
     ];
     elements.extend(picture.lines.iter().map(line));
-    elements.extend(bands.into_iter().filter_map(|label| frame(label.kind, label.rect)));
     elements.extend(picture.arrows.iter().map(arrow));
-    elements.extend(boxes.into_iter().filter_map(|label| frame(label.kind, label.rect)));
+    elements.extend(picture.labels.iter().filter_map(|label| frame(label.kind, label.rect)));
     elements.extend(picture.labels.iter().flat_map(text));
     elements.extend(legend);
     elements.push("</svg>\n".to_owned());

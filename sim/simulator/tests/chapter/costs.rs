@@ -35,8 +35,8 @@ fn the_plot_of_consensus_is_current() {
         "the chapter says that a write costs the same: {write:?}"
     );
     let groups = [
-        ("A write, until the leader commits it".to_owned(), write),
-        ("The leader's crash, from the timeout to the first commit".to_owned(), measure("leader-crash", "timeout")),
+        ("A write".to_owned(), write),
+        ("A new leader after a crash, from the timeout on".to_owned(), measure("leader-crash", "timeout")),
     ];
     assert_current("consensus-costs.svg", &plot("The cost of consensus among three nodes", &groups));
 }

@@ -35,15 +35,16 @@ pub enum Op {
 /// The second phase of a [`Txn`] that was [prepared](Txn::prepare).
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Finish {
+    /// The ID under which the transaction was prepared.
     #[prost(fixed64, tag = "1")]
-    pub(super) id: u64,
+    pub id: u64,
     /// Selects the branch. `None` aborts.
     #[prost(bool, optional, tag = "2")]
-    pub(super) succeeded: Option<bool>,
+    pub succeeded: Option<bool>,
     /// True if the client's member, the coordinator, has sent it. False if the group's leader has, because the
     /// coordinator was late. This only decides who gets the results.
     #[prost(bool, tag = "3")]
-    pub(super) is_from_coordinator: bool,
+    pub is_from_coordinator: bool,
 }
 
 impl Finish {

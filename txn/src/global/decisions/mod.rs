@@ -87,8 +87,9 @@ pub enum DecisionOp {
 /// The votes of all other groups on one transaction.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Decide {
+    /// The ID under which the groups have prepared the transaction.
     #[prost(fixed64, tag = "1")]
-    id: u64,
+    pub id: u64,
     #[prost(uint64, tag = "2")]
     deadline_ms: u64,
     #[prost(bool, tag = "3")]

@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 12] =
     ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "console", "node"];
 
+/// A program for maintainers, which no crate depends on.
+const SIMULATOR: &str = "sim/simulator";
+
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its cluster simulation, which
 /// is a separate feature: see [`the_simulation_is_a_feature_of_consensus`].
 fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
@@ -34,6 +37,8 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
             (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
         }
         "console" => (&["transport", "member", "listener", "txn", "kv", "cache", "mq"], &[]),
+        // `node` and `console` would lengthen its build, and have nothing that it can simulate.
+        SIMULATOR => (&["transport", "storage", "sim", "consensus", "member", "txn", "kv", "cache", "mq"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),
     }
@@ -58,13 +63,13 @@ fn the_workspace_has_these_crates_and_no_other() {
     let workspace: toml::Table = fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members: Vec<_> =
         workspace["workspace"]["members"].as_array().unwrap().iter().map(|m| m.as_str().unwrap()).collect();
-    assert_eq!(members, [CRATES.as_slice(), &["examples/axum"]].concat());
+    assert_eq!(members, [CRATES.as_slice(), &["examples/axum", SIMULATOR]].concat());
 }
 
 #[test]
 fn dependencies_point_only_where_the_design_allows() {
     let mut seen = 0;
-    for name in CRATES {
+    for name in CRATES.into_iter().chain([SIMULATOR]) {
         let manifest = manifest(name);
         let (deps, dev) = allowed(name);
         for found in ours(manifest.get("dependencies")).iter().chain(&ours(manifest.get("build-dependencies"))) {
@@ -96,7 +101,7 @@ fn the_simulation_is_a_feature_of_consensus() {
 fn ci_runs_every_test_that_cargo_test_leaves_out() {
     let scripts = [".ci/run", ".ci/long"].map(|path| fs::read_to_string(root().join(path)).unwrap()).concat();
     let named: Vec<_> = scripts.split("--test ").filter_map(|rest| rest.split_whitespace().next()).collect();
-    for manifest in CRATES.map(manifest) {
+    for manifest in CRATES.into_iter().chain([SIMULATOR]).map(manifest) {
         let tests = manifest.get("test").and_then(toml::Value::as_array).into_iter().flatten();
         for test in tests.filter(|test| test.get("test").and_then(toml::Value::as_bool) == Some(false)) {
             assert!(named.contains(&test["name"].as_str().unwrap()), "no script in .ci runs {:?}", test["name"]);
@@ -188,7 +193,7 @@ fn cores_name_no_runtime_socket_file_thread_clock_or_randomness() {
 
 #[test]
 fn every_source_file_has_a_module_comment() {
-    for name in CRATES {
+    for name in CRATES.into_iter().chain([SIMULATOR]) {
         let mut found = Vec::new();
         for dir in ["src", "tests", "benches", "examples"] {
             sources(&root().join(name).join(dir), &mut found);

@@ -151,7 +151,7 @@ mod tests {
     use crate::Rng;
 
     fn plan(first_seed: u64, seeds: u64) -> Plan {
-        Plan { first_seed, seeds, steps_max: 0, replay: "triune sim --seed {seed}".into() }
+        Plan { first_seed, seeds, steps_max: 0, replay: "simulate --seed {seed}".into() }
     }
 
     fn scenario(seed: u64) -> Result<SeedRun, String> {
@@ -191,7 +191,7 @@ mod tests {
         let summary = plan(30, 100).run(scenario);
         let failure = summary.failure.clone().unwrap();
         assert_eq!((summary.seeds, failure.seed), (10, 40));
-        assert!(summary.to_string().ends_with("FAILED seed 40: two leaders in term 3\nreplay: triune sim --seed 40"));
+        assert!(summary.to_string().ends_with("FAILED seed 40: two leaders in term 3\nreplay: simulate --seed 40"));
         let panicked = plan(60, 1).run_on_threads(2, None, scenario).failure.unwrap();
         assert!(panicked.message.starts_with("panicked: ") && panicked.message.contains("an invariant"));
     }

@@ -5,7 +5,7 @@
 use triune_sim::{Arrival, Fault, NetEvent};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Event, Member, Simulation, trace};
+use super::{Event, Member, Observation, Simulation};
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Image, Model, Subject};
 use crate::{Config, Configuration, Index};
@@ -26,9 +26,7 @@ pub(super) enum Crash {
 impl<S: Subject> Simulation<S> {
     pub(super) fn on_fault(&mut self, fault: Fault) {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
-        if let Some(trace_sink) = &mut self.trace_sink {
-            trace_sink(trace::fault(self.now, &fault));
-        }
+        self.report(Observation::Fault(&fault));
 
         let mut deliveries = Vec::new();
         match fault {
@@ -153,6 +151,7 @@ impl<S: Subject> Simulation<S> {
             self.counters.hit("crashes with unsynced writes");
         }
         self.make_durable(id, kept as usize);
+        self.report(Observation::Crash(id));
         let member = self.members.at_mut(id);
         // The surviving writes were made durable above, so none of the rest is kept.
         member.node.crash(0);
@@ -188,6 +187,9 @@ impl<S: Subject> Simulation<S> {
             .node
             .restart(member.clock.now_at(self.now), self.boots)
             .expect("a replica can recover from its own writes");
+        if let Some(sink) = &mut self.sink {
+            sink(self.now, Observation::Restart(id));
+        }
         self.observer.restarted(id, member.node.up());
         if let Err(reason) = self.model.restarted(id, member.node.up(), &member.node.image) {
             panic!("refinement: {id}: {reason}");

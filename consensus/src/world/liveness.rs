@@ -177,7 +177,7 @@ impl<S: Subject> Simulation<S> {
             && self.members.0.values().all(has_dropped_snapshots)
     }
 
-    /// Describes every member and the end of the trace, for an error message.
+    /// Describes every member, for an error message.
     pub(super) fn states(&self) -> String {
         let mut text = String::new();
         for (id, member) in &self.members.0 {
@@ -185,7 +185,6 @@ impl<S: Subject> Simulation<S> {
             let state = member.node.replica.as_ref().map_or_else(|| "down".to_owned(), shown);
             text.push_str(&format!("{id:?}: {state}\n"));
         }
-        text.extend(self.trace.lines().map(|line| format!("{line}\n")));
         text
     }
 }

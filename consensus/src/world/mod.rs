@@ -16,7 +16,7 @@
 //! | `quiescence` | node heartbeats for quiescent groups |
 //! | `liveness` | the end of a run: progress without faults |
 //! | `partitions` | recovery time under partial partitions |
-//! | `trace` | a readable trace |
+//! | `trace` | what an onlooker sees of a run, and its text |
 //!
 //! 1. A run is a function of its seed and its [`Plan`]: equal ones give equal traces, on any machine.
 //! 2. Links behave like the transport: frames of one session and channel arrive once and in order, and a loss ends the
@@ -48,7 +48,7 @@ pub use partitions::{Outage, Shape, outage};
 use registers::KEYS;
 pub use registers::{Registers, put, value_of};
 use setup::Setup;
-pub use trace::TraceEvent;
+pub use trace::{Observation, TraceEvent};
 
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};
@@ -118,8 +118,6 @@ pub struct Plan {
     pub steps: u64,
     /// The faults that a seed may draw, of [`FAULTS`]. `None`: all.
     pub faults: Option<Vec<FaultClass>>,
-    /// How many of the last events a failure shows. Default 0.
-    pub lines_max: usize,
     /// Disables eager batching, crash hints and lease requests. All draws stay the same, so a seed that was found
     /// without these gets the same faults and requests. Default false.
     pub is_pinned: bool,
@@ -156,20 +154,37 @@ pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
     Simulation::<S>::new(seed, plan).play(plan)
 }
 
-/// Runs one seed and reports each event as it happens.
+/// Runs one seed and reports each event as it happens, as a line of text.
 ///
 /// # Errors
 /// As [`run`].
-pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(TraceEvent) + 'static) -> Result<SeedRun, String> {
+pub fn watch<S: Subject>(
+    seed: u64,
+    plan: &Plan,
+    mut sink: impl FnMut(TraceEvent) + 'static,
+) -> Result<SeedRun, String> {
+    observe::<S>(seed, plan, move |at, observation| trace::describe(at, &observation, &mut sink))
+}
+
+/// Runs one seed and reports each event with its time, before the invariants are checked against it.
+///
+/// # Errors
+/// As [`run`].
+pub fn observe<S: Subject>(
+    seed: u64,
+    plan: &Plan,
+    sink: impl FnMut(Nanos, Observation<'_, S::Msg>) + 'static,
+) -> Result<SeedRun, String> {
     let mut sim = Simulation::<S>::new(seed, plan);
-    sim.trace_sink = Some(Box::new(sink));
+    sim.sink = Some(Box::new(sink));
     sim.play(plan)
 }
 
 /// A replica's message or a node heartbeat.
 #[derive(Clone, Debug)]
 enum Frame<M> {
-    Replica(M),
+    /// With its number among all messages of the run.
+    Replica(u64, M),
     Heartbeat,
 }
 
@@ -297,20 +312,22 @@ struct Simulation<S: Subject> {
     /// Whether the clients have stopped.
     are_clients_stopped: bool,
     out: Output<S::Msg>,
-    trace_sink: Option<TraceSink>,
+    /// The number of messages that replicas have sent.
+    messages: u64,
+    sink: Option<Sink<S::Msg>>,
 }
 
-/// Receives the trace.
-type TraceSink = Box<dyn FnMut(TraceEvent)>;
+/// Receives the observations of a run.
+type Sink<M> = Box<dyn FnMut(Nanos, Observation<'_, M>)>;
 
 impl<S: Subject> Simulation<S> {
     fn new(seed: u64, plan: &Plan) -> Self {
         let mut rng = Rng::new(seed).fork("world");
         let setup = Setup::draw::<S>(&mut rng, plan);
-        Self::build(seed, rng, &setup, plan.lines_max)
+        Self::build(seed, rng, &setup)
     }
 
-    fn build(seed: u64, rng: Rng, setup: &Setup, lines_max: usize) -> Self {
+    fn build(seed: u64, rng: Rng, setup: &Setup) -> Self {
         let root = Rng::new(seed);
         let size = setup.voters;
         let voters: Vec<NodeId> = (1..=size).map(NodeId).collect();
@@ -324,7 +341,7 @@ impl<S: Subject> Simulation<S> {
             model: S::Model::default(),
             chaos: Chaos::new(setup.swarm.clone(), &voters, Nanos::ZERO, &root),
             counters: Counters::new(),
-            trace: Trace::with_lines(lines_max),
+            trace: Trace::new(),
             history: BTreeMap::new(),
             reads: BTreeMap::new(),
             accepted_writes: BTreeMap::new(),
@@ -346,7 +363,8 @@ impl<S: Subject> Simulation<S> {
             uses_codec: setup.uses_codec,
             are_clients_stopped: false,
             out: Output::default(),
-            trace_sink: None,
+            messages: 0,
+            sink: None,
         };
         sim.counters.hit(if setup.net.sessions { "networks with sessions" } else { "networks without sessions" });
         if setup.quorums != QuorumSystem::default() {
@@ -427,6 +445,12 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
+    fn report(&mut self, observation: Observation<'_, S::Msg>) {
+        if let Some(sink) = &mut self.sink {
+            sink(self.now, observation);
+        }
+    }
+
     fn schedule(&mut self, deliveries: Vec<Delivery<Frame<S::Msg>>>) {
         for delivery in deliveries {
             self.queue.push(delivery.at, Event::Net(delivery));
@@ -488,7 +512,8 @@ impl<S: Subject> Simulation<S> {
             }
             NetEvent::Frame { session, frame, .. } => {
                 self.heard(to, from);
-                let Frame::Replica(msg) = frame else { return };
+                let Frame::Replica(message, msg) = frame else { return };
+                self.report(Observation::Arrival { message });
                 Input::Message { from, link: session, msg }
             }
         };

@@ -53,8 +53,7 @@ const ALONE: Nanos = Nanos::from_secs(5);
 /// When no write is acknowledged in that time.
 pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
     let setup = Setup::fault_free(if shape == Shape::Chained { 3 } else { 5 });
-    let trace_lines_max = 0;
-    let mut sim = Simulation::<S>::build(seed, Rng::new(seed).fork("world"), &setup, trace_lines_max);
+    let mut sim = Simulation::<S>::build(seed, Rng::new(seed).fork("world"), &setup);
     let middle = sim.cut(shape)?;
     let cut_at = sim.now;
     let elections = sim.counters.of("leader changes");

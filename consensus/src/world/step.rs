@@ -8,7 +8,7 @@ use triune_sim::Rejected;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Call, Event, Frame, Member, Notification, Simulation, trace, value_of};
+use super::{Call, Event, Frame, Member, Notification, Observation, Simulation, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{
     AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotDescriptor, Wake, Wire,
@@ -24,8 +24,8 @@ impl<S: Subject> Simulation<S> {
         self.steps += 1;
         let kind = kind_of(&input);
         let woken_by = woken_by(&input);
-        if let Some(trace_sink) = &mut self.trace_sink {
-            trace_sink(trace::trace_input(self.now, id, kind, &input));
+        if let Some(sink) = &mut self.sink {
+            sink(self.now, Observation::Input { node: id, input: &input });
         }
 
         let before = member.node.up().state();
@@ -34,10 +34,9 @@ impl<S: Subject> Simulation<S> {
         let replica = member.node.up();
         let after = replica.state();
         self.trace.event(self.now, id, kind, &(after.epoch, after.last, after.commit, after.applied));
-        if let Some(trace_sink) = &mut self.trace_sink {
-            for event in trace::trace_outputs(self.now, id, &out) {
-                trace_sink(event);
-            }
+        if let Some(sink) = &mut self.sink {
+            let first_message = self.messages;
+            sink(self.now, Observation::Step { node: id, before, after, output: &out, first_message });
         }
 
         if after.role == Role::Leader && before.role != Role::Leader {
@@ -80,8 +79,10 @@ impl<S: Subject> Simulation<S> {
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
             let msg = if self.uses_codec { encode_and_decode(&msg) } else { msg };
+            let frame = Frame::Replica(self.messages, msg);
+            self.messages += 1;
             // As in the driver, a rejected frame is lost and its session continues.
-            let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
+            let sent = self.net.send(self.now, id, to, channel, frame, &mut deliveries);
             if let Err(Rejected::Full(_)) = sent {
                 self.counters.hit("frames rejected by a full queue");
             }
@@ -128,6 +129,9 @@ impl<S: Subject> Simulation<S> {
         let mut last = None;
         for _ in 0..count {
             let node = &mut self.members.at_mut(id).node;
+            if let (Some(sink), Some(batch)) = (&mut self.sink, node.pending.front()) {
+                sink(self.now, Observation::Durable { node: id, batch });
+            }
             last = node.sync(1).or(last);
             self.observer.durable(id, &node.image);
             self.model.durable(id, &node.image);
@@ -259,7 +263,7 @@ fn encode_and_decode<M: Wire>(msg: &M) -> M {
     read
 }
 
-const fn kind_of<M>(input: &Input<M>) -> &'static str {
+pub(super) const fn kind_of<M>(input: &Input<M>) -> &'static str {
     match input {
         Input::Message { .. } => "message",
         Input::Timeout => "timeout",

@@ -1,5 +1,5 @@
-//! The readable trace of one run: a [`TraceEvent`] for each input, output and fault, as text or JSON. [`super::watch`]
-//! reports these, and `triune sim` prints them.
+//! What an onlooker sees of one run. [`super::observe`] reports each [`Observation`], and [`super::watch`] turns them
+//! into lines of text.
 
 use std::fmt;
 
@@ -7,10 +7,32 @@ use triune_sim::Fault;
 use triune_storage::StreamBatch;
 use triune_transport::{Nanos, NodeId};
 
+use super::step::kind_of;
 use super::{Notification, Output, value_of};
+use crate::invariants::State;
 use crate::{Entry, EntryKind, Input, SnapshotEvent};
 
-/// Something that happened in the simulation.
+/// Something that happened in the simulation, whose replicas exchange messages of the type `M`.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Observation<'a, M> {
+    /// The message with this number has reached its receiver. Its [`Self::Input`] follows.
+    Arrival { message: u64 },
+    /// A replica is about to handle an input.
+    Input { node: NodeId, input: &'a Input<M> },
+    /// A replica has handled the last input. The messages of its output are numbered from `first_message`.
+    Step { node: NodeId, before: State, after: State, output: &'a Output<M>, first_message: u64 },
+    /// A write has reached the disk.
+    Durable { node: NodeId, batch: &'a StreamBatch },
+    /// A fault is about to be injected.
+    Fault(&'a Fault),
+    /// A running member has gone down.
+    Crash(NodeId),
+    /// A member has recovered from its disk.
+    Restart(NodeId),
+}
+
+/// A line of the trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceEvent {
     /// When, in the simulation's true time.
@@ -23,28 +45,6 @@ pub struct TraceEvent {
     pub peer: Option<NodeId>,
     /// A description of the event.
     pub detail: String,
-}
-
-impl TraceEvent {
-    /// Formats the event as a JSON object.
-    pub fn json(&self) -> String {
-        let Self { at, node, kind, peer, detail } = self;
-        let mut text = format!(r#"{{"at_ns":{},"kind":"{kind}""#, at.0);
-        for (name, node) in [("node", node), ("peer", peer)] {
-            if let Some(node) = node {
-                text += &format!(r#","{name}":{}"#, node.0);
-            }
-        }
-        text += r#","detail":""#;
-        for letter in detail.chars() {
-            match letter {
-                '"' | '\\' => text.extend(['\\', letter]),
-                letter if letter < ' ' => text += &format!("\\u{:04x}", letter as u32),
-                letter => text.push(letter),
-            }
-        }
-        text + r#""}"#
-    }
 }
 
 impl fmt::Display for TraceEvent {
@@ -62,13 +62,22 @@ impl fmt::Display for TraceEvent {
     }
 }
 
-/// Traces a fault.
-pub(super) fn fault(at: Nanos, fault: &Fault) -> TraceEvent {
-    TraceEvent { at, node: None, kind: "fault", peer: None, detail: format!("{fault:?}") }
+/// Passes the lines that describe an observation to `sink`.
+pub(super) fn describe<M: fmt::Debug>(at: Nanos, observation: &Observation<'_, M>, sink: &mut impl FnMut(TraceEvent)) {
+    match observation {
+        Observation::Input { node, input } => sink(trace_input(at, *node, input)),
+        Observation::Step { node, output, .. } => trace_outputs(at, *node, output).for_each(sink),
+        Observation::Fault(fault) => {
+            sink(TraceEvent { at, node: None, kind: "fault", peer: None, detail: format!("{fault:?}") });
+        }
+        // The lines of the inputs and faults already show these.
+        Observation::Arrival { .. } | Observation::Durable { .. } | Observation::Crash(_) | Observation::Restart(_) => {
+        }
+    }
 }
 
 /// Traces the input of a step.
-pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, input: &Input<M>) -> TraceEvent {
+fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, input: &Input<M>) -> TraceEvent {
     let (peer, detail) = match input {
         Input::Message { from, link: _, msg } => (Some(*from), format!("{msg:?}")),
         Input::Link { peer, session, up } => {
@@ -89,15 +98,11 @@ pub(super) fn trace_input<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static
         Input::Wake(wake) => (None, format!("{wake:?}")),
         Input::Lease | Input::Timeout | Input::IoFailed => (None, String::new()),
     };
-    TraceEvent { at, node: Some(node), kind, peer, detail }
+    TraceEvent { at, node: Some(node), kind: kind_of(input), peer, detail }
 }
 
 /// Traces the outputs of a step.
-pub(super) fn trace_outputs<M: fmt::Debug>(
-    at: Nanos,
-    node: NodeId,
-    out: &Output<M>,
-) -> impl Iterator<Item = TraceEvent> {
+fn trace_outputs<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -> impl Iterator<Item = TraceEvent> {
     let own = move |kind, detail| TraceEvent { at, node: Some(node), kind, peer: None, detail };
     let writes = out.writes.iter().map(move |batch| own("write", written(batch)));
     let notifications = out.notifications.iter().map(move |notification| match notification {

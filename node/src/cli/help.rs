@@ -11,7 +11,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Queue", &["topic", "produce", "consume", "consumer-group"]),
     ("Data integration", &["source", "import", "export"]),
     ("Backup and recovery", &["backup", "restore", "archive", "promote", "recover"]),
-    ("Tools", &["bench", "sim", "completion", "manual"]),
+    ("Tools", &["bench", "completion", "manual"]),
 ];
 
 /// Replaces the flat list of subcommands in the help of `root`.

@@ -35,8 +35,6 @@ mod ports;
 mod queue;
 mod requests;
 mod settings;
-#[cfg(feature = "sim")]
-mod sim;
 mod slots;
 mod source;
 mod status;
@@ -109,8 +107,6 @@ pub fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => run::start::fail(&anyhow::anyhow!("cannot write to {}: {error}", directory.display())),
         },
-        #[cfg(feature = "sim")]
-        Action::Sim(options) => sim::run(&options),
     }
 }
 
@@ -211,9 +207,6 @@ enum Action {
         /// An existing directory, such as /usr/local/share/man/man1
         directory: PathBuf,
     },
-    /// Run a consensus protocol in a deterministic simulation with fault injection
-    #[cfg(feature = "sim")]
-    Sim(sim::Options),
 }
 
 #[derive(Debug, Args)]

@@ -1,5 +1,5 @@
 //! A cluster of members for testing one behaviour at a time. Writes are durable immediately, each frame takes a
-//! millisecond, and nothing is random. `tests/sim_member.rs` adds random faults.
+//! millisecond, and nothing is random. The simulator adds random faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Tests of whole members, one behaviour each, in a deterministic cluster. `sim_member` adds random faults.
+//! Tests of whole members, one behaviour each, in a deterministic cluster. The simulator adds random faults.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,12 +12,13 @@
 
 mod backpressure;
 mod bandwidth;
+mod coordinator;
 mod counter;
 mod degraded;
 mod divergence;
 mod entry_cost;
 mod fence;
-#[path = "../sim_member/files.rs"]
+#[path = "../../../sim/simulator/src/member/files.rs"]
 mod files;
 mod fills;
 mod groups;
@@ -42,7 +43,7 @@ mod space;
 mod stock;
 mod stores;
 mod transaction_cost;
-#[path = "../sim_member/typed.rs"]
+#[path = "../../../sim/simulator/src/member/typed.rs"]
 mod typed;
 mod versions;
 mod vetoes;

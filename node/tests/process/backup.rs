@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{JoinSet, spawn_blocking};
 use triune_kv::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use triune_sim::checker::atomic::History;
 
-use super::atomic::History;
 use super::orders::{Run, WRITERS};
 use crate::harness::{Cluster, MEMBERS, Server, triune, until_async};
 

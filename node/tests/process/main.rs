@@ -14,7 +14,6 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
-mod atomic;
 mod backup;
 mod faults;
 mod groups;

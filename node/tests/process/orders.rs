@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use triune_mq::{Batch, CommittedFilter};
+use triune_sim::checker::atomic::{Found, History};
 
-use super::atomic::{Found, History};
 use super::workload::{Random, Shared};
 use super::{faults, survey};
 use crate::harness::{Cluster, MEMBERS, TIMEOUT, until_async};

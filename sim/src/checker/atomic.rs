@@ -1,4 +1,4 @@
-//! The history checker for transactions across stores. The process tests and the simulation share it.
+//! The history checker for transactions across stores.
 //!
 //! Each order is a transaction that writes a row, a cache entry and an event, if the row does not exist yet. It may be
 //! sent any number of times. A history is correct if, for every order:
@@ -11,11 +11,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// `T` is a point in time.
+/// What the clients have seen of each order. `T` is a point in time.
+#[derive(Debug, Default)]
 pub struct History<T> {
     orders: BTreeMap<u64, Evidence<T>>,
 }
 
+#[derive(Debug)]
 struct Evidence<T> {
     successes: u32,
     /// The earliest end of a call that showed the order, and the latest start of a read that missed it.
@@ -26,12 +28,16 @@ struct Evidence<T> {
 /// What the stores hold of one order at the end.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Found {
+    /// Whether the key-value store has its row.
     pub row: bool,
+    /// Whether the cache has its entry.
     pub cache_entry: bool,
+    /// How often the queue has its event.
     pub events: u32,
 }
 
 impl<T: Copy + Ord + std::fmt::Debug> History<T> {
+    /// Creates a history without orders.
     pub const fn new() -> Self {
         Self { orders: BTreeMap::new() }
     }
@@ -52,6 +58,10 @@ impl<T: Copy + Ord + std::fmt::Debug> History<T> {
         }
     }
 
+    /// Checks the history against what the stores hold at the end.
+    ///
+    /// # Errors
+    /// Describes the first violation.
     pub fn check(&self, found: &BTreeMap<u64, Found>) -> Result<(), String> {
         for (order, found) in found {
             if found.cache_entry != found.row || found.events != u32::from(found.row) {
@@ -80,19 +90,24 @@ impl<T: Copy + Ord + std::fmt::Debug> History<T> {
     }
 }
 
-#[test]
-fn the_checker_finds_each_kind_of_violation() {
-    let whole = Found { row: true, cache_entry: true, events: 1 };
-    let check = |found, missed_from, again| {
-        let mut history = History::new();
-        history.answered(1, 10, true);
-        history.answered(1, 20, again);
-        history.read(1, "the cache", missed_from..30, false);
-        history.check(&[(1, found)].into())
-    };
-    assert_eq!(check(whole, 9, false), Ok(()));
-    assert!(check(whole, 11, false).is_err() && check(whole, 9, true).is_err());
-    for found in [Found::default(), Found { events: 2, ..whole }, Found { cache_entry: false, ..whole }] {
-        assert!(check(found, 9, false).is_err(), "{found:?}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checker_finds_each_kind_of_violation() {
+        let whole = Found { row: true, cache_entry: true, events: 1 };
+        let check = |found, missed_from, again| {
+            let mut history = History::new();
+            history.answered(1, 10, true);
+            history.answered(1, 20, again);
+            history.read(1, "the cache", missed_from..30, false);
+            history.check(&[(1, found)].into())
+        };
+        assert_eq!(check(whole, 9, false), Ok(()));
+        assert!(check(whole, 11, false).is_err() && check(whole, 9, true).is_err());
+        for found in [Found::default(), Found { events: 2, ..whole }, Found { cache_entry: false, ..whole }] {
+            assert!(check(found, 9, false).is_err(), "{found:?}");
+        }
     }
 }

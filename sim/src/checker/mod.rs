@@ -1,11 +1,12 @@
 //! History checkers. A history records the calls of all clients, with their times and responses.
 //!
 //! [`wgl`] searches for any linearization, for a model such as [`register`]. [`order`] checks a history against the
-//! order that a watch has reported from the first revision on.
+//! order that a watch has reported from the first revision on. [`atomic`] checks transactions across stores.
 //!
 //! All times come from one clock that the clients share: virtual time, or one machine's monotonic clock. An operation
 //! without a response has an unknown outcome: it took effect once, at any time after its call, or never.
 
+pub mod atomic;
 pub mod order;
 pub mod register;
 pub mod wgl;

@@ -18,6 +18,7 @@ use triune_txn::commit::{Outcome, TxnId};
 use super::store::{KEYS, Store, Work};
 
 /// The source of an observed outcome.
+#[expect(dead_code, reason = "only the message of a violation prints the node")]
 #[derive(Clone, Copy, Debug)]
 enum By {
     Client,
@@ -68,10 +69,6 @@ impl Audit {
             told: false,
         };
         assert!(self.txns.insert(txn, record).is_none(), "an id is given once");
-    }
-
-    pub fn len(&self) -> usize {
-        self.txns.len()
     }
 
     /// Records an authoritative outcome of `txn`.

@@ -1,51 +1,29 @@
 //! The simulated protocols and variants, and their fault models.
 
-use triune_sim::{FaultClass, NetConfig, Rng, SeedRun, Swarm};
+use clap::ValueEnum;
+use triune_sim::{FaultClass, NetConfig, Rng, Swarm};
 use triune_transport::{Nanos, NodeId};
-#[cfg(feature = "mutants")]
-use triune_txn::commit::Mutant;
 use triune_txn::commit::{Config, Heuristic, Outcome, Presumption, Role};
-use triune_txn::e3pc::E3pc;
-use triune_txn::paxos_commit::PaxosCommit;
-use triune_txn::three_phase::ThreePhase;
-use triune_txn::two_phase::TwoPhase;
 
-use super::run_as;
-
-/// What is simulated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What is simulated. The names are part of what a seed means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
-    /// Two-phase commit, each presumption with the optimizations drawn by the seed.
+    /// Two-phase commit without a presumption; each seed draws the optimizations
     PresumedNothing,
+    /// Two-phase commit in which a transaction without a record has aborted
     PresumedAbort,
+    /// Two-phase commit in which a transaction without a record has committed
     PresumedCommit,
-    /// Presumed abort, with automatic and manual heuristic decisions.
+    /// Presumed abort, with automatic and manual heuristic decisions
     Heuristics,
-    /// Under its own assumptions: sites fail by stopping, nothing is lost, delays are bounded.
+    /// Three-phase commit under its own assumptions: sites fail by stopping, nothing is lost, delays are bounded
     ThreePhase,
+    /// Enhanced three-phase commit, which uses quorums
     E3pc,
+    /// Paxos Commit
     PaxosCommit,
+    /// Paxos Commit in which the acceptors notify the participants directly
     FasterPaxosCommit,
-}
-
-/// How one run is made.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    pub kind: Kind,
-    pub steps: u64,
-    #[cfg(feature = "mutants")]
-    pub mutant: Option<Mutant>,
-}
-
-impl Plan {
-    pub const fn of(kind: Kind, steps: u64) -> Self {
-        Self {
-            kind,
-            steps,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
-    }
 }
 
 /// Events that must occur over many seeds, in every protocol.
@@ -146,30 +124,6 @@ pub(super) struct Traits {
 }
 
 impl Kind {
-    pub const ALL: [Self; 8] = [
-        Self::PresumedNothing,
-        Self::PresumedAbort,
-        Self::PresumedCommit,
-        Self::Heuristics,
-        Self::ThreePhase,
-        Self::E3pc,
-        Self::PaxosCommit,
-        Self::FasterPaxosCommit,
-    ];
-
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::PresumedNothing => "presumed-nothing",
-            Self::PresumedAbort => "presumed-abort",
-            Self::PresumedCommit => "presumed-commit",
-            Self::Heuristics => "heuristics",
-            Self::ThreePhase => "three-phase",
-            Self::E3pc => "e3pc",
-            Self::PaxosCommit => "paxos-commit",
-            Self::FasterPaxosCommit => "faster-paxos-commit",
-        }
-    }
-
     pub const fn is_two_phase(self) -> bool {
         matches!(self, Self::PresumedNothing | Self::PresumedAbort | Self::PresumedCommit | Self::Heuristics)
     }
@@ -270,17 +224,5 @@ impl Layout {
             (Role::Leader, &self.leaders),
         ];
         roles.into_iter().filter(|(_, nodes)| nodes.contains(&node)).map(|(role, _)| role).collect()
-    }
-}
-
-/// Runs one seed.
-pub fn run(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
-    match plan.kind {
-        Kind::PresumedNothing | Kind::PresumedAbort | Kind::PresumedCommit | Kind::Heuristics => {
-            run_as::<TwoPhase>(seed, plan)
-        }
-        Kind::ThreePhase => run_as::<ThreePhase>(seed, plan),
-        Kind::E3pc => run_as::<E3pc>(seed, plan),
-        Kind::PaxosCommit | Kind::FasterPaxosCommit => run_as::<PaxosCommit>(seed, plan),
     }
 }

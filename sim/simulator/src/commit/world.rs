@@ -5,16 +5,7 @@
 //! A seed draws its cluster (the placement of roles), limits, timeouts, options and fault mix, runs to its number of
 //! steps, then the faults end, and within bounded time every transaction must finish.
 
-#![allow(dead_code, reason = "each test file uses a part")]
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, unreachable_pub, reason = "test support")]
-
-mod audit;
-mod kinds;
-mod log;
-mod store;
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use triune_sim::{
@@ -27,12 +18,14 @@ use triune_txn::commit::{
     ResourceOp, ResourceResponse, Role, TxnId, Vote,
 };
 
-use self::audit::Audit;
-#[allow(unused_imports, reason = "each test file uses a part")]
-pub use self::kinds::{Kind, Plan, run, sometimes};
-use self::kinds::{Layout, Traits};
-use self::log::{Log, Synced};
-use self::store::{Ended, KEYS, Make, Store, Work};
+use super::Options;
+use super::audit::Audit;
+use super::kinds::{self, Layout, Traits};
+use super::log::{Log, Synced};
+use super::recorder::Recorder;
+use super::store::{self, Ended, KEYS, Make, Store, Work};
+use crate::labels::{CommitLabel, Label as _};
+use crate::world::name_of;
 
 /// Transactions in progress at a time.
 const CONCURRENT: usize = 10;
@@ -40,6 +33,8 @@ const CONCURRENT: usize = 10;
 /// A message between machines.
 #[derive(Clone, Debug)]
 struct Envelope<M> {
+    /// Its number among all messages of the run.
+    number: u64,
     from: Role,
     to: Role,
     msg: M,
@@ -119,7 +114,12 @@ pub struct Simulation<P: Protocol> {
     chaos: Chaos,
     counters: Counters,
     trace: Trace,
-    lines: Option<VecDeque<String>>,
+    /// Set if the run is traced.
+    pub lines: Option<Vec<String>>,
+    /// Set if the run is drawn.
+    pub recorder: Option<Recorder>,
+    /// The number of messages that machines have sent to other nodes.
+    messages: u64,
     steps: u64,
     asked: BTreeMap<TxnId, ClientRequest>,
     /// The number of those that have no outcome yet.
@@ -137,32 +137,14 @@ pub struct Simulation<P: Protocol> {
     deliveries: Vec<Delivery<Envelope<P::Msg>>>,
 }
 
-/// Runs one seed of one protocol; what a failure panics with becomes its message, with the last lines if asked for.
-fn run_as<P: Protocol>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
-    let mut sim = Simulation::<P>::new(seed, plan);
-    let steps = plan.steps;
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        sim.run_until(|sim| sim.steps >= steps);
-        sim.finish()
-    }));
-    match result {
-        Ok(Ok(())) => Ok(sim.summary()),
-        Ok(Err(error)) => Err(sim.explain(&error)),
-        Err(payload) => {
-            let text = payload.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("panic without a message");
-            Err(sim.explain(text))
-        }
-    }
-}
-
 /// Building.
-impl<P: Protocol> Simulation<P> {
-    fn new(seed: u64, plan: &Plan) -> Self {
-        let root = Rng::new(seed).fork(plan.kind.name());
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
+    /// Draws the cluster and the faults of a seed.
+    pub fn draw(seed: u64, options: &Options) -> Self {
+        let root = Rng::new(seed).fork(&name_of(&options.kind));
         let mut rng = root.fork("world");
-        let traits = plan.kind.traits(&mut rng);
-        let layout = Layout::draw(plan.kind, &mut rng);
+        let traits = options.kind.traits(&mut rng);
+        let layout = Layout::draw(options.kind, &mut rng);
         let gap_mean = *rng.pick(&[5, 20, 100, 400]).unwrap();
         let swarm = Swarm::draw(&mut rng, traits.classes, Nanos::from_millis(gap_mean));
         let (net, chaos) = (kinds::network(&traits, &swarm, &mut rng), layout.nodes());
@@ -178,7 +160,9 @@ impl<P: Protocol> Simulation<P> {
             chaos: Chaos::new(swarm, &chaos, Nanos::ZERO, &root),
             counters: Counters::new(),
             trace: Trace::new(),
-            lines: std::env::var("TRIUNE_SIM_VERBOSE").is_ok().then(VecDeque::new),
+            lines: None,
+            recorder: None,
+            messages: 0,
             steps: 0,
             asked: BTreeMap::new(),
             open: 0,
@@ -194,7 +178,7 @@ impl<P: Protocol> Simulation<P> {
             layout,
             rng,
         };
-        let base = sim.draw_config(plan);
+        let base = sim.draw_config(options);
         let nodes = sim.layout.nodes();
         for id in nodes {
             let roles = sim.layout.roles_of(id);
@@ -202,7 +186,7 @@ impl<P: Protocol> Simulation<P> {
             let make = if sim.rng.coin() && !sim.traits.heuristics { Make::Volatile } else { Make::Durable };
             let disk = root.fork(&format!("disk of {}", id.0));
             let mut config = Config { node: id, ..base.clone() };
-            kinds::draw_options(plan.kind, &mut config, &mut sim.rng);
+            kinds::draw_options(options.kind, &mut config, &mut sim.rng);
             let skew = sim.rng.span(Nanos::ZERO, Nanos::from_secs(1_000));
             sim.index[id.0 as usize] = sim.members.len();
             sim.members.push(Member {
@@ -228,17 +212,28 @@ impl<P: Protocol> Simulation<P> {
         if is_real {
             sim.counters.hit("seeds on the real log");
         }
-        for ix in 0..sim.members.len() {
-            sim.start(ix);
-        }
-        sim.queue.push(sim.now, SimEvent::Clients);
-        if sim.traits.heuristics {
-            sim.queue.push(sim.now, SimEvent::Operator);
-        }
         sim
     }
 
-    fn draw_config(&mut self, plan: &Plan) -> Config {
+    /// Runs `steps` under faults, and then until every transaction has ended. Most violations panic.
+    pub fn play(&mut self, steps: u64) -> Result<SeedRun, String> {
+        for ix in 0..self.members.len() {
+            self.start(ix);
+        }
+        self.queue.push(self.now, SimEvent::Clients);
+        if self.traits.heuristics {
+            self.queue.push(self.now, SimEvent::Operator);
+        }
+        self.run_until(|sim| sim.steps >= steps);
+        self.finish()?;
+        Ok(self.summary())
+    }
+
+    pub const fn now(&self) -> Nanos {
+        self.now
+    }
+
+    fn draw_config(&mut self, options: &Options) -> Config {
         let mut config = Config::new(NodeId(1));
         let (rng, layout) = (&mut self.rng, &self.layout);
         config.paxos.acceptors.clone_from(&layout.acceptors);
@@ -261,10 +256,10 @@ impl<P: Protocol> Simulation<P> {
             // A site counts as dead after 600 ms of silence. No message or sync takes a tenth of that.
             config.vote_attempts = *rng.pick(&[3, 10]).unwrap();
         }
-        plan.kind.fix(&mut config);
+        options.kind.fix(&mut config);
         #[cfg(feature = "mutants")]
         {
-            config.mutant = plan.mutant;
+            config.mutant = options.mutant;
         }
         config.validate().unwrap();
         config
@@ -272,7 +267,7 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// Time.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
         while !done(self) {
             let next_fault = self.chaos.next_at();
@@ -307,7 +302,10 @@ impl<P: Protocol> Simulation<P> {
                 if self.members[ix].paused {
                     return self.members[ix].deferred.push(SimEvent::Arrived(arrival));
                 }
-                let NetEvent::Frame { frame: Envelope { from, msg, .. }, .. } = arrival.event else { return };
+                let NetEvent::Frame { frame: Envelope { number, from, msg, .. }, .. } = arrival.event else { return };
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.arrived(self.now, number);
+                }
                 let from = triune_txn::commit::Address { node: arrival.from, role: from };
                 let msg = self.through_the_codec(from, to, msg);
                 self.step(ix, to, Input::Message { from, msg });
@@ -388,20 +386,23 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// Machines.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     fn step(&mut self, ix: usize, role: Role, input: Input<P::Msg>) {
         let member = &mut self.members[ix];
         let now = member.clock.now_at(self.now);
         if let Some(lines) = &mut self.lines {
-            if lines.len() == 2_000 {
-                lines.pop_front();
-            }
-            lines.push_back(format!("{:?} {:?} {role:?} {input:?}", self.now, member.id));
+            lines.push(format!("{:?} {:?} {role:?} {input:?}", self.now, member.id));
         }
-        let kind = kind_of(&input);
+        let (id, kind) = (member.id, kind_of(&input));
         let Some(host) = member.host(role) else { return };
         let mut out = std::mem::take(&mut self.out);
+        if let Some(recorder) = &mut self.recorder {
+            recorder.input(self.now, id, &input, host.machine.view());
+        }
         host.machine.step(now, input, &mut out);
+        if let Some(recorder) = &mut self.recorder {
+            recorder.stepped(self.now, id, &host.machine.view(), &out);
+        }
         host.machine.check_invariants();
         self.steps += 1;
         let mut released = std::mem::take(&mut self.released);
@@ -431,7 +432,7 @@ impl<P: Protocol> Simulation<P> {
                 self.members[ix].log.pending.push_back((role, write));
                 self.arm_sync(ix, wait);
             }
-            Effect::Send { to, msg, .. } => self.send(ix, role, to, msg),
+            Effect::Send { txn, to, msg, .. } => self.send(ix, role, txn, to, msg),
             Effect::Resource { op, .. } => self.on_resource_op(ix, op),
             Effect::Reply { txn, result, .. } => self.on_reply(txn, result),
             Effect::Resolved { result, .. } => {
@@ -442,14 +443,18 @@ impl<P: Protocol> Simulation<P> {
         }
     }
 
-    fn send(&mut self, ix: usize, role: Role, to: triune_txn::commit::Address, msg: P::Msg) {
+    fn send(&mut self, ix: usize, role: Role, txn: TxnId, to: triune_txn::commit::Address, msg: P::Msg) {
         let member = &self.members[ix];
         if to.node == member.id {
             let from = triune_txn::commit::Address { node: member.id, role };
             let at = self.now.after(Nanos::from_micros(10));
             return self.queue.push(at, SimEvent::Local(ix, member.life, to.role, Input::Message { from, msg }));
         }
-        let letter = Envelope { from: role, to: to.role, msg };
+        if let Some(recorder) = &mut self.recorder {
+            recorder.sent(self.now, self.messages, txn, (member.id, to.node), msg.label());
+        }
+        let letter = Envelope { number: self.messages, from: role, to: to.role, msg };
+        self.messages += 1;
         // A full queue or a broken link drops the message. Every protocol retransmits.
         let _ = self.net.send(self.now, member.id, to.node, Channel::Log, letter, &mut self.deliveries);
         self.schedule();
@@ -478,6 +483,9 @@ impl<P: Protocol> Simulation<P> {
         match member.log.sync(count, &mut self.rng) {
             Synced::Done(upto) => {
                 for (role, seq) in upto {
+                    if let Some(recorder) = &mut self.recorder {
+                        recorder.synced(self.now, self.members[ix].id, role, seq);
+                    }
                     let Some(host) = self.members[ix].host(role) else { return };
                     let mut released = Vec::new();
                     host.gate.persisted(seq, &mut released);
@@ -512,14 +520,17 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// Crash and recovery.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     fn crash(&mut self, ix: usize, power: bool) {
         let member = &mut self.members[ix];
         if !member.is_up() {
             return;
         }
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} {:?} crashes", self.now, member.id));
+            lines.push(format!("{:?} {:?} crashes", self.now, member.id));
+        }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.crashed(self.now, member.id);
         }
         let lost = member.log.crash(power, &mut self.rng);
         if lost > 0 {
@@ -552,7 +563,10 @@ impl<P: Protocol> Simulation<P> {
             self.counters.hit("restarts");
         }
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} {id:?} starts, boot {}", self.now, member.boot));
+            lines.push(format!("{:?} {id:?} starts, boot {}", self.now, member.boot));
+        }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.started(self.now, id, &roles);
         }
         self.chaos.repaired(id);
         self.net.start(self.now, id, &mut self.deliveries);
@@ -594,7 +608,10 @@ impl<P: Protocol> Simulation<P> {
     fn on_fault(&mut self, fault: &Fault) {
         self.trace.event(self.now, NodeId(0), "fault", fault);
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} {fault:?}", self.now));
+            lines.push(format!("{:?} {fault:?}", self.now));
+        }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.fault(self.now, fault);
         }
         match fault {
             Fault::Kill(id) => self.crash(self.index[id.0 as usize], false),
@@ -649,7 +666,7 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// Resources.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     /// One operation on a transaction at a time.
     fn on_resource_op(&mut self, ix: usize, op: ResourceOp) {
         let txn = op.txn();
@@ -707,7 +724,7 @@ impl<P: Protocol> Simulation<P> {
         let Member { id, store, .. } = &mut self.members[ix];
         let (id, store) = (*id, store.as_mut().expect("a participant has one"));
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} {id:?} resource {op:?} fails: {fails}", self.now));
+            lines.push(format!("{:?} {id:?} resource {op:?} fails: {fails}", self.now));
         }
         match op {
             ResourceOp::Prepare { txn, .. } if fails => {
@@ -734,6 +751,9 @@ impl<P: Protocol> Simulation<P> {
                     Outcome::Commit => store.commit(txn),
                     Outcome::Abort => store.abort(txn),
                 };
+                if let (Some(recorder), Ended::Done) = (&mut self.recorder, &ended) {
+                    recorder.applied(self.now, id, txn, outcome);
+                }
                 match (ended, outcome) {
                     (Ended::Done, _) if !is_cancel => {
                         self.audit.ended(txn, id, outcome);
@@ -763,7 +783,7 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// Clients and operators.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     /// Keeps ten transactions in progress; sometimes retries a completed one, or forges one.
     fn on_clients(&mut self) {
         if self.is_over {
@@ -846,11 +866,14 @@ impl<P: Protocol> Simulation<P> {
 
     fn on_reply(&mut self, txn: TxnId, result: Result<Outcome, CommitError>) {
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} client of {txn:?}: {result:?}", self.now));
+            lines.push(format!("{:?} client of {txn:?}: {result:?}", self.now));
         }
         let known = self.asked.get(&txn).map(|asked| asked.answered);
         match result {
             Ok(outcome) => {
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.replied(self.now, txn, outcome);
+                }
                 let is_first = self.audit.told(txn, outcome);
                 if is_first {
                     self.counters.hit(if outcome == Outcome::Commit { "commits" } else { "aborts" });
@@ -889,13 +912,13 @@ impl<P: Protocol> Simulation<P> {
 
     fn count_shape(&mut self, txn: TxnId, outcome: Outcome) {
         let Some(ClientRequest { request, .. }) = self.asked.get(&txn) else { return };
-        let options = &self.members[self.index[txn.coordinator.0 as usize]].config.two_phase;
+        let shortcuts = &self.members[self.index[txn.coordinator.0 as usize]].config.two_phase;
         let count = request.branches.len();
         if self.traits.is_two_phase && outcome == Outcome::Commit {
-            if options.last_agent && count > 1 {
+            if shortcuts.last_agent && count > 1 {
                 self.counters.hit("last agents that commit");
             }
-            if options.one_phase && count == 1 {
+            if shortcuts.one_phase && count == 1 {
                 self.counters.hit("one-phase commits");
             }
         }
@@ -903,7 +926,7 @@ impl<P: Protocol> Simulation<P> {
 
     fn on_event(&mut self, ix: usize, role: Role, event: Event) {
         if let Some(lines) = &mut self.lines {
-            lines.push_back(format!("{:?} {:?} {role:?} {event:?}", self.now, self.members[ix].id));
+            lines.push(format!("{:?} {:?} {role:?} {event:?}", self.now, self.members[ix].id));
         }
         let id = self.members[ix].id;
         match event {
@@ -958,7 +981,7 @@ impl<P: Protocol> Simulation<P> {
 }
 
 /// The end.
-impl<P: Protocol> Simulation<P> {
+impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     /// Ends the faults; every transaction must end.
     fn finish(&mut self) -> Result<(), String> {
         self.is_over = true;
@@ -1004,7 +1027,7 @@ impl<P: Protocol> Simulation<P> {
         self.open == 0 && self.members.iter().all(is_over)
     }
 
-    fn summary(mut self) -> SeedRun {
+    fn summary(&mut self) -> SeedRun {
         for member in &self.members {
             member.hosts.iter().for_each(|host| self.trace.absorb(host.machine.fingerprint()));
             if let Some(store) = &member.store {
@@ -1016,7 +1039,7 @@ impl<P: Protocol> Simulation<P> {
         self.counters.add("messages doubled", stats.duplicated);
         self.counters.add("messages overtaken", stats.reordered);
         let faults = self.chaos.drawn();
-        SeedRun { steps: self.steps, faults, hash: self.trace.hash(), counters: self.counters }
+        SeedRun { steps: self.steps, faults, hash: self.trace.hash(), counters: std::mem::take(&mut self.counters) }
     }
 
     fn states(&self) -> String {
@@ -1032,13 +1055,9 @@ impl<P: Protocol> Simulation<P> {
         text
     }
 
-    fn explain(&self, error: &str) -> String {
-        let mut text = format!("{error}\n(at step {}, {:?}, {})", self.steps, self.now, self.chaos.swarm());
-        for line in self.lines.iter().flatten() {
-            text.push('\n');
-            text.push_str(line);
-        }
-        text
+    /// Adds to a violation when it occurred, and which faults the seed has drawn.
+    pub fn explain(&self, violation: &str) -> String {
+        format!("{violation}\n(at step {}, {:?}, {})", self.steps, self.now, self.chaos.swarm())
     }
 }
 

@@ -17,8 +17,8 @@ use triune_sim::{Counters, Rng};
 use triune_storage::{Disk, Fate, KeyRange, MemDisk, OpenMode, OrderedStore};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::files::Store;
-use crate::node::Node;
+use crate::member::files::Store;
+use crate::member::node::Node;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 2] = ["bit flipped", "chunk repaired"];
@@ -92,7 +92,8 @@ impl BitRot {
             return None;
         }
         let (store, disk) = nodes[node].files.store(group);
-        let topic = topic_number(&store, self.rng.pick(&[crate::queue::TOPIC, crate::cleanup::TOPIC])?)?;
+        let topic =
+            topic_number(&store, self.rng.pick(&[crate::member::queue::TOPIC, crate::member::cleanup::TOPIC])?)?;
         let name = disk.list("mq").unwrap().into_iter().find(|name| name.starts_with(&format!("{topic:06}-")))?;
         let path = format!("mq/{name}");
         let at = self.rng.index(disk.open(&path, OpenMode::Read).unwrap().len().unwrap() as usize)?;

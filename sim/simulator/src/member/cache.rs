@@ -26,10 +26,10 @@ use triune_member::testing::Member;
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
-use crate::clocks::Clocks;
-use crate::fills::{self, FillChecker, Load};
-use crate::marks::Action;
-use crate::typed::{Reply, StoreQuery as _};
+use crate::member::clocks::Clocks;
+use crate::member::fills::{self, FillChecker, Load};
+use crate::member::marks::Action;
+use crate::member::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 9] = [

@@ -12,7 +12,7 @@ use triune_member::api::{Call, FIRST_GROUP, RequestError, RequestId};
 use triune_member::store::Ops;
 use triune_sim::Counters;
 
-use crate::typed::Reply;
+use crate::member::typed::Reply;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 2] = ["write followed another", "chain of writes broken"];

@@ -25,9 +25,9 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use crate::pipeline::RowsByGroup;
-use crate::typed::Reply;
-use crate::worker::{Stop, Worker, op_in};
+use crate::member::pipeline::RowsByGroup;
+use crate::member::typed::Reply;
+use crate::member::worker::{Stop, Worker, op_in};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];

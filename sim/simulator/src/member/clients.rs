@@ -17,9 +17,9 @@ use triune_sim::checker::register::{self, Expect, RegisterOp, RegisterRet, Seen}
 use triune_transport::Nanos;
 use triune_txn::global::RetryReason;
 
-use crate::cache::STALE_MS_MIN;
-use crate::orders::Orders;
-use crate::typed::{Reply, read_call};
+use crate::member::cache::STALE_MS_MIN;
+use crate::member::orders::Orders;
+use crate::member::typed::{Reply, read_call};
 
 pub type Single = (Bytes, RegisterOp<Bytes>);
 pub type Judge = register::Keyed<Bytes, register::Register<Bytes>>;

@@ -14,7 +14,7 @@ use triune_member::api::Time;
 use triune_sim::Clock;
 use triune_transport::{Nanos, NodeId};
 
-use crate::node::Node;
+use crate::member::node::Node;
 
 /// The clocks at one moment.
 pub struct Clocks<'a> {

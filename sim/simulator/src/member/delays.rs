@@ -19,12 +19,12 @@ use triune_mq::{DELIVER_AT_HEADER, RawRecord, partition_for_key};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
-use crate::clocks::Clocks;
-use crate::pipeline::{
+use crate::member::clocks::Clocks;
+use crate::member::pipeline::{
     Pipeline, Place, RowsByGroup, SOURCE_PARTITIONS, answer_in, fetch, group_of, number_in, records_in,
 };
-use crate::typed::{Reply, read_call};
-use crate::worker::{Stop, Worker, op_in};
+use crate::member::typed::{Reply, read_call};
+use crate::member::worker::{Stop, Worker, op_in};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 5] = [

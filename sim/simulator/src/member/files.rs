@@ -44,7 +44,7 @@ impl Default for Files {
         let (first, shared) = (open(store_file(), MemDisk::new()), store_file());
         let stores = RefCell::new([(FIRST_GROUP, first.clone())].into());
         Self {
-            list: crate::typed::StoreLimits::default().list(),
+            list: super::typed::StoreLimits::default().list(),
             first: first.0,
             shared,
             stores,
@@ -269,7 +269,7 @@ impl Files {
 
 /// With blocks this small, a few flushes of cache keys start a merge of many steps. Long values get blobs.
 fn store_file() -> Arc<dyn OrderedStore> {
-    let tables = crate::typed::StoreLimits::default().list().scattered_tables();
+    let tables = super::typed::StoreLimits::default().list().scattered_tables();
     Arc::new(
         LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 64, blob_bytes: 64, fan_in: 4, salt: 0 })
             .unwrap(),

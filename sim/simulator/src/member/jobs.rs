@@ -13,7 +13,7 @@ use triune_mq::RawRecord;
 use triune_mq::internal::share::{AcknowledgeType, Rules};
 use triune_sim::Counters;
 
-use crate::pipeline::{Pipeline, Place, RowsByGroup, group_of, number_in};
+use crate::member::pipeline::{Pipeline, Place, RowsByGroup, group_of, number_in};
 
 #[derive(Default)]
 pub struct Jobs(BTreeMap<Place, Job>);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
 use triune_kv::internal::store::StreamId;
-use triune_member::Protocols;
+use triune_member::ProtocolKind;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::format::cut::ArchiveMode;
@@ -19,19 +19,15 @@ use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
-use crate::files::Files;
-use crate::pipeline::RowsByGroup;
-use crate::typed::{StoreLimits, WithKv as _};
+use crate::member::files::Files;
+use crate::member::pipeline::RowsByGroup;
+use crate::member::plan::Plan;
+use crate::member::typed::{StoreLimits, WithKv as _};
+use crate::world::Consensus;
 
 pub const GROUP: GroupId = GroupId(0);
 /// The drift that leases allow for. A clock that drifts does so by exactly this much.
 pub const DRIFT_PPM: i32 = 1_000;
-
-/// The consensus protocol: `TRIUNE_SIM_PROTOCOL`, or Raft.
-pub fn protocols() -> Protocols {
-    let chosen = std::env::var("TRIUNE_SIM_PROTOCOL");
-    chosen.map_or_else(|_| Protocols::default(), |text| text.parse().expect("protocols as in the settings"))
-}
 
 /// Whether this hard state is the tombstone of an erased replica.
 pub fn is_tombstone(state: Option<&[u8]>) -> bool {
@@ -189,7 +185,7 @@ impl Node {
     }
 
     /// Starts the process from its disk. `Err`: the disk is full, or failed again.
-    pub fn start(&mut self, now: Nanos, formed: &[FormedMember], boot: u64) -> Result<(), String> {
+    pub fn start(&mut self, now: Nanos, formed: &[FormedMember], boot: u64, plan: &Plan) -> Result<(), String> {
         self.life += 1;
         let (wal, found) = self.open_log()?;
         assert!(
@@ -229,7 +225,7 @@ impl Node {
         }
         #[cfg(feature = "mutants")]
         {
-            replica.mutant = MUTANT.get();
+            replica.mutant = plan.replica_mutant;
         }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
@@ -258,7 +254,7 @@ impl Node {
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
             list.cache.turn_budget = triune_cache::internal::Budget(4_000);
         }
-        if boot % 4 > 0 {
+        if !boot.is_multiple_of(4) {
             // No client reaches it, but each leader logs other bounds.
             list.cache.maxmemory = (1 << 30) + boot;
         }
@@ -273,6 +269,11 @@ impl Node {
         if let Some(zone) = self.zone {
             addrs.set(ClientAddrs::ZONE, format!("z{zone}"));
         }
+        let protocol = match plan.protocol {
+            Consensus::Raft => ProtocolKind::Raft,
+            Consensus::Paxos => ProtocolKind::Paxos,
+            Consensus::Zab => ProtocolKind::Zab,
+        };
         let config = MemberConfig {
             cluster: ClusterId(7),
             node: self.id,
@@ -286,7 +287,7 @@ impl Node {
             wall_ms,
             stores: self.files.list.clone(),
             limits,
-            protocols: protocols(),
+            protocols: protocol.into(),
             first: FirstGroup { replica, recovered, store: self.files.first.clone() },
             data_logs,
         };
@@ -414,10 +415,4 @@ impl Node {
             }
         }
     }
-}
-
-#[cfg(feature = "mutants")]
-thread_local! {
-    /// The mutant for all replicas that start on this thread.
-    pub static MUTANT: std::cell::Cell<Option<triune_consensus::Mutant>> = const { std::cell::Cell::new(None) };
 }

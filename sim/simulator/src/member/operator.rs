@@ -6,7 +6,7 @@ use triune_member::system::MemberRecord;
 use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
 
-use crate::typed::Reply;
+use crate::member::typed::Reply;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Task {

@@ -1,4 +1,4 @@
-//! Transactions across the three stores, and linearizable reads of each store. `process/atomic.rs` checks them.
+//! Transactions across the three stores, and linearizable reads of each store. [`History`] checks them.
 //!
 //! The key-value clients make these calls, so that their own checker can account for the rows.
 //!
@@ -21,14 +21,14 @@ use triune_mq::internal::{
     CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, consumer_group, store as mq,
 };
 use triune_mq::{Batch, wire};
+use triune_sim::checker::atomic::{Found, History};
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
 use triune_sim::{Counters, Rng};
 use triune_transport::{GroupId, Nanos};
 
-use crate::atomic::{Found, History};
-use crate::clients::{ClientRequest, Kind};
-use crate::node::Node;
-use crate::typed::{Reply, StoreQuery as _};
+use crate::member::clients::{ClientRequest, Kind};
+use crate::member::node::Node;
+use crate::member::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 2] = ["order arrived in another group", "offset of an order checked"];
@@ -135,7 +135,7 @@ impl Orders {
             return self.undelivered.push((order, decided, Some(result.is_ok().into())));
         }
         if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {
-            counters.add(crate::world::OF_MOVES[6], remote.is_some().into());
+            counters.add(crate::member::world::OF_MOVES[6], remote.is_some().into());
             counters.hit(SOMETIMES[0]);
             let awaited = decided.awaited().filter(|_| !offsets.is_empty());
             self.groups.extend(awaited.map(|(group, _)| (topic(order), GroupId(group))));
@@ -191,7 +191,7 @@ impl Orders {
         let mut before_cut = History::new();
         for (order, at) in self.acknowledged.iter().filter(|(_, at)| **at < cut_at) {
             before_cut.answered(*order, *at, true);
-            counters.hit(crate::world::OF_RESTORES[3]);
+            counters.hit(crate::member::world::OF_RESTORES[3]);
         }
         before_cut.check(&found)
     }

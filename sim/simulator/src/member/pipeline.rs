@@ -16,7 +16,7 @@ use triune_sim::Rng;
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use crate::typed::{Reply, read_call};
+use crate::member::typed::{Reply, read_call};
 
 pub const SOURCE_PARTITIONS: i32 = 2;
 

@@ -21,8 +21,8 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::{GroupId, Nanos};
 
-use crate::transactions::TransactionalClient;
-use crate::typed::{Reply, read_call};
+use crate::member::transactions::TransactionalClient;
+use crate::member::typed::{Reply, read_call};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 5] =
@@ -141,7 +141,7 @@ impl QueueClients {
     ) -> Result<(), String> {
         if self.transactional.late.remove(&id) {
             if result == Err(RequestError::Late) {
-                counters.hit(crate::transactions::SOMETIMES[4]);
+                counters.hit(crate::member::transactions::SOMETIMES[4]);
             }
             return Ok(());
         }
@@ -160,7 +160,7 @@ impl QueueClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: Vec<crate::pipeline::RowsByGroup>) -> Result<(), String> {
+    pub fn judge(&self, stores: Vec<crate::member::pipeline::RowsByGroup>) -> Result<(), String> {
         stores.iter().try_for_each(|group_rows| self.transactional.judge(group_rows))?;
         let quotas: Vec<_> =
             stores.iter().map(|group_rows| Queue::load(group_rows[&0].clone()).unwrap().quotas()).collect();

@@ -19,7 +19,7 @@ use triune_cache::testing::server::ConnectionId;
 use triune_sim::{Counters, Rng};
 use triune_transport::Nanos;
 
-use crate::spanning::{SHARDED_DB, database_of};
+use crate::member::spanning::{SHARDED_DB, database_of};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [

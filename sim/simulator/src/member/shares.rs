@@ -29,10 +29,10 @@ use triune_mq::wire::{AcquiredRecords, ErrorCode};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
-use crate::clocks::Clocks;
-use crate::jobs::{Jobs, Lock};
-use crate::pipeline::{Pipeline, RowsByGroup, SOURCE_PARTITIONS, agreed, answer_in, group_of, load};
-use crate::typed::{Reply, read_call};
+use crate::member::clocks::Clocks;
+use crate::member::jobs::{Jobs, Lock};
+use crate::member::pipeline::{Pipeline, RowsByGroup, SOURCE_PARTITIONS, agreed, answer_in, group_of, load};
+use crate::member::typed::{Reply, read_call};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 10] = [

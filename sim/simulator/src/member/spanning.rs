@@ -27,7 +27,7 @@ use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, RetryReason, Transaction};
 
-use crate::redis::Socket;
+use crate::member::redis::Socket;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 8] = [

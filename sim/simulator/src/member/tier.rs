@@ -30,9 +30,9 @@ use triune_sim::{Counters, Rng};
 
 use triune_transport::GroupId;
 
-use crate::pipeline::RowsByGroup;
-use crate::typed::{Reply, read_call};
-use crate::worker::{Stop, Worker, op_in};
+use crate::member::pipeline::RowsByGroup;
+use crate::member::typed::{Reply, read_call};
+use crate::member::worker::{Stop, Worker, op_in};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] =

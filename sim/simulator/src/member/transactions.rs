@@ -29,8 +29,8 @@ use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
 
-use crate::pipeline::RowsByGroup;
-use crate::typed::{Reply, read_call};
+use crate::member::pipeline::RowsByGroup;
+use crate::member::typed::{Reply, read_call};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [

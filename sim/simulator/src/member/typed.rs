@@ -1,6 +1,9 @@
 //! The three stores in their own types, so that tests can match on the responses of all of them.
+//!
+//! The tests in `node/tests/member` include this file and `files.rs`. With a dependency on this crate instead,
+//! `cargo test --workspace` would have to build all of it.
 
-#![allow(dead_code, reason = "two test programs share this file")]
+#![allow(dead_code, reason = "two programs share this file")]
 
 use triune_cache::internal::store::{self as cache, CacheStore};
 use triune_kv::internal::store::{self as kv, KvStore};

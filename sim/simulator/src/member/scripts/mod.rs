@@ -15,8 +15,8 @@ use triune_sim::{Counters, Rng};
 use triune_transport::Nanos;
 
 use self::model::{Action, History, VIEW, score};
-use crate::redis::Socket;
-use crate::spanning::database_of;
+use crate::member::redis::Socket;
+use crate::member::spanning::database_of;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [

@@ -39,9 +39,9 @@ use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use super::restored::Acknowledged;
 use super::{Ev, Simulation};
-use crate::files::Files;
-use crate::node::Node;
-use crate::typed::Reply;
+use crate::member::files::Files;
+use crate::member::node::Node;
+use crate::member::typed::Reply;
 
 /// Events that must occur over many seeds.
 pub const OF_ARCHIVE: [&str; 10] = [

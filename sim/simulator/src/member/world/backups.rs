@@ -26,7 +26,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::archive::topology_of;
 use super::restored::Acknowledged;
 use super::{Ev, Simulation, Workload};
-use crate::node::Node;
+use crate::member::node::Node;
 
 /// Events that must occur over many seeds.
 pub const OF_BACKUPS: [&str; 7] = [

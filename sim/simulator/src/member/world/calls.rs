@@ -5,10 +5,10 @@ use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, Simulation};
-use crate::clients::Open;
-use crate::clocks::Clocks;
-use crate::node::Node;
-use crate::typed::Reply;
+use crate::member::clients::Open;
+use crate::member::clocks::Clocks;
+use crate::member::node::Node;
+use crate::member::typed::Reply;
 
 impl Simulation {
     pub(super) fn plan_client(&mut self, mean_ms: u64, event: Ev) {

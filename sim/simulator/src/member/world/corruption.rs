@@ -9,8 +9,8 @@ use triune_storage::{Disk as _, OpenMode};
 use triune_transport::Nanos;
 
 use super::Simulation;
-use crate::files::Files;
-use crate::node::Node;
+use crate::member::files::Files;
+use crate::member::node::Node;
 
 /// Events that must occur over many seeds.
 pub const OF_CORRUPTION: [&str; 5] =

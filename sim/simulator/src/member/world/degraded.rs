@@ -16,7 +16,7 @@ use triune_sim::{Fault, NetConfig, Ppm, Topology};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::Simulation;
-use crate::typed::Reply;
+use crate::member::typed::Reply;
 
 /// What is wrong with the member.
 #[derive(Clone, Copy, Debug, PartialEq)]

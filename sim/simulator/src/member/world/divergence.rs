@@ -10,8 +10,8 @@ use triune_member::testing::Member;
 use triune_transport::{GroupId, Nanos};
 
 use super::Simulation;
-use crate::files::Files;
-use crate::node::Job;
+use crate::member::files::Files;
+use crate::member::node::Job;
 
 /// Events that must occur over many seeds.
 pub const OF_DIVERGENCE: [&str; 4] =

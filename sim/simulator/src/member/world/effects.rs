@@ -15,10 +15,10 @@ use triune_transport::{GroupId, Nanos};
 
 use super::listeners::LEADER_STREAM;
 use super::{Ev, OF_MOVES, Simulation};
-use crate::clients::{Kind, event_of};
-use crate::clocks::Clocks;
-use crate::node::{Job, Node, is_tombstone};
-use crate::typed::{Reply, read_call};
+use crate::member::clients::{Kind, event_of};
+use crate::member::clocks::Clocks;
+use crate::member::node::{Job, Node, is_tombstone};
+use crate::member::typed::{Reply, read_call};
 
 impl Simulation {
     pub(super) fn execute(&mut self, n: usize, effects: Vec<MachineEffect<Output>>) -> Result<(), String> {
@@ -29,6 +29,9 @@ impl Simulation {
             match effect {
                 MachineEffect::Persist(batch) => {
                     self.trace.event(self.now, self.nodes[n].id, "persist", &batch.seq);
+                    if let Some(recorder) = &mut self.recorder {
+                        recorder.written(n, &batch);
+                    }
                     self.check_erasure(n, &batch)?;
                     if let Some(archiver) = &mut self.archiver {
                         archiver.observe_write(self.now, &batch);
@@ -47,6 +50,9 @@ impl Simulation {
                     let from = self.nodes[n].id;
                     self.trace.event(self.now, from, "send", &(to, channel, frame.len()));
                     let frame = frame.into_bytes();
+                    if let Some(recorder) = &mut self.recorder {
+                        recorder.sent(self.now, n, to, channel, &frame);
+                    }
                     self.check_sender(n, &frame)?;
                     if self.net.send_bytes(self.now, from, to, channel, frame, &mut out).is_err() {
                         self.counters.hit("frame rejected");
@@ -235,6 +241,9 @@ impl Simulation {
             Output::Placement(_) | Output::Hosting { .. } | Output::Leader { .. } | Output::ShortOfSpace(_) => {}
             Output::Role { group, role, epoch, .. } => {
                 self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.role_changed(self.now, n, group, role);
+                }
                 let leased = |node: &Node| {
                     node.member.is_some()
                         && node
@@ -377,6 +386,9 @@ impl Simulation {
             self.counters.hit("failed write");
             return self.poisoned(n);
         }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.synced(self.now, n, &done);
+        }
         // An erasure cannot be undone, so a crash just after it is the worst.
         if !self.quiet && done.iter().any(|write| is_tombstone(write.state.as_deref())) && self.rng.below(4) == 0 {
             self.counters.hit(OF_MOVES[7]);
@@ -432,7 +444,12 @@ impl Simulation {
                 self.counters.hit(if is_false { "false crash hint" } else { "true crash hint" });
                 MachineInput::CrashHint { peer }
             }
-            NetEvent::Frame { channel, session, frame } => MachineInput::Frame { from: peer, session, channel, frame },
+            NetEvent::Frame { channel, session, frame } => {
+                if let Some(recorder) = &mut self.recorder {
+                    recorder.arrived(self.now, n, &frame);
+                }
+                MachineInput::Frame { from: peer, session, channel, frame }
+            }
         };
         self.input(n, input)
     }

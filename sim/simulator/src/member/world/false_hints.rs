@@ -8,7 +8,7 @@ use triune_member::api::Request;
 use triune_transport::Nanos;
 
 use super::{Ev, Simulation};
-use crate::node::GROUP;
+use crate::member::node::GROUP;
 
 impl Simulation {
     /// Clogs all links of the leader of group 0, and gives the other members of `all` a crash hint simultaneously.

@@ -15,7 +15,7 @@ use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, Simulation};
-use crate::node::{DRIFT_PPM, Node};
+use crate::member::node::{DRIFT_PPM, Node};
 
 impl Simulation {
     pub(super) fn plan_chaos(&mut self) {
@@ -59,7 +59,7 @@ impl Simulation {
         let formed = self.formed.clone();
         // A fault that was armed before may hit the start itself; after the fault phase, at most once.
         let mut tries = if self.quiet { 4 } else { 1 };
-        while let Err(error) = self.nodes[n].start(now, &formed, boot) {
+        while let Err(error) = self.nodes[n].start(now, &formed, boot, &self.plan) {
             self.counters.hit("start failed");
             self.nodes[n].end(false);
             self.disk_dies(n, true);
@@ -73,11 +73,14 @@ impl Simulation {
         if self.nodes[n].former.is_empty() && !self.nodes[n].is_state_corrupt {
             self.chaos.repaired(self.nodes[n].id);
         }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.started(now, n, &self.nodes[n]);
+        }
         let mut out = Vec::new();
         self.net.start(now, self.nodes[n].id, &mut out);
         self.deliveries(out);
         self.start_server(n);
-        if self.is_restored || self.workload.has_only_slots() {
+        if self.is_restored || self.plan.workload.has_only_slots() {
             return Ok(());
         }
         let stream = self.nodes[n].stream;
@@ -152,6 +155,9 @@ impl Simulation {
         if self.nodes[n].job_under_way && !commits {
             self.counters.hit("flush lost in a crash");
         }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.stopped(self.now, n);
+        }
         self.nodes[n].end(commits);
         self.nodes[n].life += 1;
         self.disk_dies(n, power);
@@ -193,6 +199,9 @@ impl Simulation {
 
     pub(super) fn carry_out(&mut self, fault: Fault) -> Result<(), String> {
         self.trace.event(self.now, NodeId(0), "fault", &fault);
+        if let Some(recorder) = &mut self.recorder {
+            recorder.fault(self.now, &fault);
+        }
         let find = |w: &Self, id: NodeId| w.nodes.iter().position(|node| node.is(id)).expect("a member");
         let mut out = Vec::new();
         match fault {

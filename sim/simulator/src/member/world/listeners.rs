@@ -16,8 +16,8 @@ use triune_transport::Nanos;
 
 use super::slots::CLOSED_IN_DOUBT;
 use super::{Ev, Simulation};
-use crate::redis::Socket;
-use crate::spanning::{TAGS, database_of};
+use crate::member::redis::Socket;
+use crate::member::spanning::{TAGS, database_of};
 
 /// Events that must occur over many seeds.
 pub const OF_LISTENERS: [&str; 4] =

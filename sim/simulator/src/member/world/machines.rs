@@ -89,6 +89,9 @@ impl Simulation {
     fn check(&mut self, n: usize) -> Result<(), String> {
         let node = &mut self.nodes[n];
         let Some(member) = node.member.as_ref() else { return Ok(()) };
+        if let Some(recorder) = &mut self.recorder {
+            recorder.applied(self.now, n, member);
+        }
         // It visits everything. What is broken stays broken until a crash, and those are rare once the faults have ended.
         if self.steps.is_multiple_of(if self.quiet { 64 } else { 16 }) {
             member.check_invariants();

@@ -14,8 +14,8 @@ use triune_member::testing::Member;
 use triune_transport::Nanos;
 
 use super::Simulation;
-use crate::redis::Socket;
-use crate::spanning::{SHARDED_DB, TAGS, UNSHARDED_DB};
+use crate::member::redis::Socket;
+use crate::member::spanning::{SHARDED_DB, TAGS, UNSHARDED_DB};
 
 /// Events that must occur over many seeds.
 pub const OF_MEMORY: [&str; 2] = ["full member rejected a write", "full member evicted"];

@@ -75,21 +75,23 @@ pub use self::signals::OF_SIGNALS;
 use self::signals::Signals;
 pub use self::slots::{OF_SLOT_WORKLOAD, OF_SLOTS};
 use self::zones::Zones;
-use crate::bit_rot::BitRot;
-use crate::cache::CacheClients;
-use crate::chains::ChainClient;
-use crate::cleanup::CleanupClients;
-use crate::clients::{Clients, Histories, Open};
-use crate::clocks::ClockChecker;
-use crate::delays::DelayClients;
-use crate::node::{Job, Node, protocols};
-use crate::operator::{AllowedTasks, Operator};
-use crate::queue::QueueClients;
-use crate::redis::RedisClients;
-use crate::scripts::ScriptClients;
-use crate::shares::ShareClients;
-use crate::spanning::SpanningClients;
-use crate::tier::TierClients;
+use crate::member::bit_rot::BitRot;
+use crate::member::cache::CacheClients;
+use crate::member::chains::ChainClient;
+use crate::member::cleanup::CleanupClients;
+use crate::member::clients::{Clients, Histories, Open};
+use crate::member::clocks::ClockChecker;
+use crate::member::delays::DelayClients;
+use crate::member::node::{Job, Node};
+use crate::member::operator::{AllowedTasks, Operator};
+use crate::member::plan::{Plan, Workload};
+use crate::member::queue::QueueClients;
+use crate::member::recorder::Recorder;
+use crate::member::redis::RedisClients;
+use crate::member::scripts::ScriptClients;
+use crate::member::shares::ShareClients;
+use crate::member::spanning::SpanningClients;
+use crate::member::tier::TierClients;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 46] = [
@@ -180,41 +182,6 @@ const OPERATORS: usize = 2;
 /// The polling interval of an operator.
 const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 
-/// How the clients call the members.
-#[derive(Clone, Copy, PartialEq)]
-pub enum Workload {
-    Normal,
-    /// Only the Redis clients and the transactions across groups run, while all slots and the data groups move. The seed ends
-    /// without the scenarios that follow the faults in the others.
-    Slots,
-    /// Like `Slots`, but forwarded writes store no receipts. Some seeds must fail.
-    SlotsWithoutReceipts,
-    /// Only the clients with transactions run, and a new cluster then starts from a cut. That is several times as fast.
-    Restore,
-    /// Like `Restore`, but backups are taken all the time, and the new cluster starts from one of them.
-    Backup,
-    /// The backups freeze nothing. Some seeds must fail.
-    BackupWithoutFreeze,
-    /// Kafka's requests carry no stamps. Some seeds must fail.
-    Unstamped,
-    /// The archive cuts all logs at one log time. Some seeds must fail.
-    CutByLogTime,
-}
-
-impl Workload {
-    const fn has_only_slots(self) -> bool {
-        matches!(self, Self::Slots | Self::SlotsWithoutReceipts)
-    }
-
-    const fn takes_backups(self) -> bool {
-        matches!(self, Self::Backup | Self::BackupWithoutFreeze)
-    }
-
-    fn restores(self) -> bool {
-        self == Self::Restore || self.takes_backups()
-    }
-}
-
 enum Ev {
     Net(Delivery<Bytes>),
     Timer { n: usize, life: u64 },
@@ -251,7 +218,7 @@ enum Ev {
 /// What a seed has drawn for its cluster.
 #[derive(Clone, Copy)]
 struct Shape {
-    workload: Workload,
+    plan: Plan,
     members: u64,
     data_groups: u32,
     /// The queue's clients begin only when it has data groups.
@@ -260,8 +227,8 @@ struct Shape {
     zones: Zones,
 }
 
-struct Simulation {
-    workload: Workload,
+pub struct Simulation {
+    plan: Plan,
     now: Nanos,
     rng: Rng,
     events: EventQueue<Ev>,
@@ -315,7 +282,9 @@ struct Simulation {
     probed: BTreeSet<GroupId>,
     service_checks: ServiceChecks,
     histories: Histories,
-    trace: Trace,
+    pub trace: Trace,
+    /// Set if the run is drawn.
+    pub recorder: Option<Recorder>,
     counters: Counters,
     steps: u64,
     boots: u64,
@@ -332,75 +301,91 @@ struct Simulation {
     phase_at: Nanos,
 }
 
-pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
-    let mut rng = Rng::new(seed);
-    let restores = workload.restores();
-    let only_slots = workload.has_only_slots();
-    // Most of these have more members than a data group has replicas.
-    let is_placed =
-        seed % 4 == 3 || (restores && seed % 4 == 1) || only_slots || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
-    let count = match seed % 10 {
-        _ if only_slots => [4, 4, 4, 5, 5, 6][rng.below(6) as usize],
-        0 => 1,
-        2..8 if is_placed => 4 + seed % 2,
-        5 => 5,
-        _ => 3,
-    };
-    let mut care = rng.fork("care");
-    // With one group, every index is a cut.
-    let data_groups = if is_placed || restores || seed % 4 != 1 { care.range(1, 3) as u32 } else { 0 };
-    let swarm =
-        if only_slots { slots::draw_swarm(&mut rng) } else { Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500)) };
-    let changes = care.below(3) > 0 || is_placed || (data_groups > 0 && count > 3);
-    let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
-    let awaits_data = data_groups > 0 && care.below(4) > 0;
-    // The other seeds count on a majority of all members being a majority of the voters.
-    let zones = if changes { Zones::draw(&mut care) } else { Zones::default() };
-    let about =
-        format!("{count} members, {data_groups} data groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}", protocols());
-    let archiver = Archiver::new(&rng, workload == Workload::Restore).filter(|_| !only_slots);
-    let backups = workload.takes_backups().then(|| Backups::new(&rng, workload));
-    let shape = Shape { workload, members: count, data_groups, awaits_data, allowed_tasks, zones };
-    let mut world = Simulation::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
-    world.archiver = archiver;
-    world.backups = backups;
-    world.limit_bandwidth();
-    for (n, node) in world.nodes.iter_mut().enumerate() {
-        zones.configure(n, node);
-        node.archive = if world.archiver.is_some() { ArchiveMode::BestEffort } else { ArchiveMode::Off };
-    }
-    if let Some(archiver) = &mut world.archiver {
-        archiver.cuts_by_log_time = workload == Workload::CutByLogTime;
-    }
-    world.clients.has_only_orders = restores;
-    world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
-    // Five members take more steps for the same time, and a move takes seconds.
-    let result = if only_slots {
-        world.live_with_slots(steps_max, seed.is_multiple_of(4))
-    } else {
-        world.live(if is_placed { 3 * steps_max } else { steps_max })
-    };
-    result.map_err(|message| {
-        let lines: Vec<&str> = world.trace.lines().collect();
-        format!("{message}\n{about}\n{}", lines.join("\n"))
-    })?;
-    if count == 1 {
-        world.counters.hit("one member");
-    }
-    Ok(SeedRun { steps: world.steps, faults: world.chaos.drawn(), hash: world.trace.hash(), counters: world.counters })
-}
-
 impl Simulation {
+    /// Draws the cluster and the faults of a seed.
+    pub fn draw(seed: u64, plan: Plan) -> Self {
+        let mut rng = Rng::new(seed);
+        let workload = plan.workload;
+        let restores = workload.restores();
+        let only_slots = workload.has_only_slots();
+        let is_placed = is_placed(seed, &plan);
+        let count = match seed % 10 {
+            _ if only_slots => [4, 4, 4, 5, 5, 6][rng.below(6) as usize],
+            0 => 1,
+            2..8 if is_placed => 4 + seed % 2,
+            5 => 5,
+            _ => 3,
+        };
+        let mut care = rng.fork("care");
+        // With one group, every index is a cut.
+        let data_groups = if is_placed || restores || seed % 4 != 1 { care.range(1, 3) as u32 } else { 0 };
+        let swarm = if only_slots {
+            slots::draw_swarm(&mut rng)
+        } else {
+            Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500))
+        };
+        let changes = care.below(3) > 0 || is_placed || (data_groups > 0 && count > 3);
+        let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
+        let awaits_data = data_groups > 0 && care.below(4) > 0;
+        // The other seeds count on a majority of all members being a majority of the voters.
+        let zones = if changes { Zones::draw(&mut care) } else { Zones::default() };
+        let archiver = Archiver::new(&rng, workload == Workload::Restore).filter(|_| !only_slots);
+        let backups = workload.takes_backups().then(|| Backups::new(&rng, workload));
+        let shape = Shape { plan, members: count, data_groups, awaits_data, allowed_tasks, zones };
+        let mut world = Self::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
+        world.archiver = archiver;
+        world.backups = backups;
+        world.limit_bandwidth();
+        for (n, node) in world.nodes.iter_mut().enumerate() {
+            zones.configure(n, node);
+            node.archive = if world.archiver.is_some() { ArchiveMode::BestEffort } else { ArchiveMode::Off };
+        }
+        if let Some(archiver) = &mut world.archiver {
+            archiver.cuts_by_log_time = workload == Workload::CutByLogTime;
+        }
+        world.clients.has_only_orders = restores;
+        world.queue.transactional.is_unstamped = workload == Workload::Unstamped;
+        world
+    }
+
+    /// Runs the seed that it was drawn from. The error describes a violation, and what the seed has drawn.
+    pub fn play(&mut self, seed: u64) -> Result<SeedRun, String> {
+        let (members, steps) = (self.formed.len(), self.plan.steps);
+        let about = format!(
+            "{members} members, {} data groups, {}, {:?}, {:?}",
+            self.moves.total,
+            self.chaos.swarm(),
+            self.allowed_tasks,
+            self.zones
+        );
+        let result = if self.plan.workload.has_only_slots() {
+            self.live_with_slots(steps, seed.is_multiple_of(4))
+        } else {
+            // Five members take more steps for the same time, and a move takes seconds.
+            self.live(if is_placed(seed, &self.plan) { 3 * steps } else { steps })
+        };
+        result.map_err(|message| format!("{message}\n{about}"))?;
+        if members == 1 {
+            self.counters.hit("one member");
+        }
+        let counters = std::mem::take(&mut self.counters);
+        Ok(SeedRun { steps: self.steps, faults: self.chaos.drawn(), hash: self.trace.hash(), counters })
+    }
+
+    pub const fn now(&self) -> Nanos {
+        self.now
+    }
+
     /// Creates a simulation whose members have not started. It begins at the start of `calm`, and its faults at the
     /// end.
     fn new(seed: u64, mut rng: Rng, shape: Shape, swarm: Swarm, calm: Range<Nanos>) -> Self {
-        let Shape { workload, members, data_groups, awaits_data, allowed_tasks, zones } = shape;
+        let Shape { plan, members, data_groups, awaits_data, allowed_tasks, zones } = shape;
         let Range { start: now, end: faults_from } = calm;
         let formed: Vec<FormedMember> = (1..=members)
             .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 17), peer_addr: format!("m{n}:2380") })
             .collect();
         let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
-        let only_slots = workload.has_only_slots();
+        let only_slots = plan.workload.has_only_slots();
         let moves_slots = data_groups > 0 && (only_slots || rng.fork("slots").below(3) > 0);
         let spanning = moves_slots.then(|| SpanningClients::new(&rng, only_slots));
         let last_group = GroupId(FIRST_DATA_GROUP.0 + data_groups.saturating_sub(1));
@@ -408,7 +393,7 @@ impl Simulation {
         // Any link failure may look like a crash, so partitions and lost frames cause false hints.
         let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
         Self {
-            workload,
+            plan,
             now,
             operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
             allowed_tasks,
@@ -460,7 +445,8 @@ impl Simulation {
             probed: BTreeSet::new(),
             service_checks: ServiceChecks::default(),
             histories: Histories::default(),
-            trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
+            trace: Trace::new(),
+            recorder: None,
             counters: Counters::new(),
             steps: 0,
             boots: seed << 20,
@@ -477,7 +463,7 @@ impl Simulation {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
-        let restores = self.workload.restores();
+        let restores = self.plan.workload.restores();
         for client in 0..if restores { 2 } else { CLIENTS } {
             self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
         }
@@ -643,4 +629,10 @@ impl Simulation {
         }
         Ok(())
     }
+}
+
+/// Most of these seeds have more members than a data group has replicas.
+fn is_placed(seed: u64, plan: &Plan) -> bool {
+    let workload = plan.workload;
+    plan.is_placed || seed % 4 == 3 || (workload.restores() && seed % 4 == 1) || workload.has_only_slots()
 }

@@ -14,9 +14,9 @@ use triune_storage::{Position, StreamBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Ev, Simulation};
-use crate::node::{Node, is_tombstone};
-use crate::pipeline::RowsByGroup;
-use crate::typed::Reply;
+use crate::member::node::{Node, is_tombstone};
+use crate::member::pipeline::RowsByGroup;
+use crate::member::typed::Reply;
 
 /// Events that must occur over many seeds.
 pub const OF_MOVES: [&str; 8] = [

@@ -1,4 +1,4 @@
-//! Runs the operators' tasks against the members. `crate::operator` draws the tasks and checks the responses.
+//! Runs the operators' tasks against the members. `crate::member::operator` draws the tasks and checks the responses.
 
 use triune_consensus::{MachineInput, Role};
 use triune_member::api::{Request, RequestError, RequestId};
@@ -7,9 +7,9 @@ use triune_member::testing::Member;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, LOOK_EVERY, Simulation, Workload};
-use crate::node::Node;
-use crate::operator::{self, ClusterView, Operator, RestartStep, Task, TaskResult};
-use crate::typed::Reply;
+use crate::member::node::Node;
+use crate::member::operator::{self, ClusterView, Operator, RestartStep, Task, TaskResult};
+use crate::member::typed::Reply;
 
 impl Simulation {
     pub(super) fn operate(&mut self, o: usize) -> Result<(), String> {
@@ -141,7 +141,7 @@ impl Simulation {
                 }
             }
             RestartStep::Returns { n, since } => {
-                let answers = match self.workload {
+                let answers = match self.plan.workload {
                     // It has no client of the key-value store.
                     Workload::Slots | Workload::SlotsWithoutReceipts => {
                         self.nodes[n].member.as_ref().and_then(Member::view).is_some_and(|it| it.leader.is_some())

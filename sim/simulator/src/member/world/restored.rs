@@ -22,10 +22,10 @@ use triune_transport::{Nanos, NodeId};
 use super::backups::FREEZE_MS_MAX;
 use super::zones::Zones;
 use super::{Ev, Shape, Simulation};
-use crate::files::Files;
-use crate::operator::AllowedTasks;
-use crate::orders::JUMP_MIN;
-use crate::typed::WithKv as _;
+use crate::member::files::Files;
+use crate::member::operator::AllowedTasks;
+use crate::member::orders::JUMP_MIN;
+use crate::member::typed::WithKv as _;
 
 /// Events that must occur over many seeds.
 pub const OF_RESTORES: [&str; 6] = [
@@ -134,7 +134,7 @@ impl Simulation {
         let mut rng = self.rng.fork("successor");
         let shape = Shape {
             members: *rng.pick(&[1, 1, 3, 4]).expect("there are four"),
-            workload: self.workload,
+            plan: self.plan,
             data_groups: 0,
             awaits_data: false,
             allowed_tasks: AllowedTasks { changes: false, removes: false },
@@ -163,7 +163,8 @@ impl Simulation {
             found(&node.files, &source.origin(), share, &initial_members);
         }
         let stores = Vec::from_iter(self.group_rows().swap_remove(0).into_values());
-        let has_ended = crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores);
+        let has_ended =
+            crate::member::transactions::have_ended(&stores) && crate::member::spanning::nothing_remains(&stores);
         self.counters.add(OF_RESTORES[0], (!has_ended).into());
         Ok(())
     }

@@ -14,8 +14,8 @@ use triune_transport::{GroupId, Nanos};
 
 use super::slots::{CLOSED_IN_DOUBT, SlotView, drop_receipt};
 use super::{Ev, Simulation, Workload};
-use crate::redis::{RedisClients, Socket};
-use crate::spanning::SpanningClients;
+use crate::member::redis::{RedisClients, Socket};
+use crate::member::spanning::SpanningClients;
 
 /// One member's server, and what waits for it.
 pub(super) struct CacheThread {
@@ -227,7 +227,7 @@ impl Simulation {
                 return self.execute(n, vec![MachineEffect::Send { to, channel, frame }]);
             }
             Effect::Durable(number, group, mut request) => {
-                if self.workload == Workload::SlotsWithoutReceipts {
+                if self.plan.workload == Workload::SlotsWithoutReceipts {
                     drop_receipt(&mut request);
                 }
                 if self.servers[&n].server.callers_of(number).count() > 1 {

@@ -12,8 +12,8 @@ use triune_sim::Rng;
 use triune_transport::Nanos;
 
 use super::{Ev, Simulation};
-use crate::redis::Socket;
-use crate::spanning::{SHARDED_DB, TAGS, database_of};
+use crate::member::redis::Socket;
+use crate::member::spanning::{SHARDED_DB, TAGS, database_of};
 
 /// Events that must occur over many seeds.
 pub const OF_SIGNALS: [&str; 5] = [

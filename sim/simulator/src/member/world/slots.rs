@@ -21,8 +21,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::degraded::CALM_FOR;
 use super::{Ev, FAULTS, OPERATORS, Simulation};
-use crate::node::Node;
-use crate::operator::Task;
+use crate::member::node::Node;
+use crate::member::operator::Task;
 
 /// Events that must occur over many seeds.
 pub const OF_SLOTS: [&str; 8] = [
@@ -320,7 +320,7 @@ impl Simulation {
     fn is_finished(&self, group: GroupId) -> bool {
         let replicas = self.nodes.iter().filter_map(|node| Some((applied(node.member.as_ref()?, group)?, node)));
         let Some((position, node)) = replicas.max_by_key(|(position, _)| position.index) else { return false };
-        node.flushed(group) == position && crate::spanning::nothing_remains(&[node.files.store(group).0])
+        node.flushed(group) == position && crate::member::spanning::nothing_remains(&[node.files.store(group).0])
     }
 }
 

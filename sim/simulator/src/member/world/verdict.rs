@@ -12,9 +12,9 @@ use triune_sim::{Fault, NetConfig, Ppm};
 use triune_transport::{Nanos, NodeId};
 
 use super::Simulation;
-use crate::clients::Judge;
-use crate::node::Node;
-use crate::typed::WithKv as _;
+use crate::member::clients::Judge;
+use crate::member::node::Node;
+use crate::member::typed::WithKv as _;
 
 impl Simulation {
     /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
@@ -83,7 +83,7 @@ impl Simulation {
             self.diverge_one_replica(&all)?;
         }
         self.expect("all follow the majority's wall-clock time", Nanos::from_secs(20), |w| {
-            Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
+            Ok(crate::member::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
         (self.stopped, self.slowdown) = (true, 1);
         self.await_redis_clients()?;
@@ -284,7 +284,8 @@ impl Simulation {
                     .all(|node| node.flushed(FIRST_GROUP) == newest.position() && node.has_flushed_data_groups())
                 && nodes.all(|node| {
                     let stores = Vec::from_iter(node.stores().into_values());
-                    crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
+                    crate::member::transactions::have_ended(&stores)
+                        && crate::member::spanning::nothing_remains(&stores)
                 }))
         })
     }

@@ -11,7 +11,7 @@ use triune_sim::Rng;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, Simulation};
-use crate::node::Node;
+use crate::member::node::Node;
 
 /// What a seed has drawn for the choice of voters.
 #[derive(Clone, Copy, Debug, Default)]

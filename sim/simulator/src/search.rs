@@ -1,0 +1,143 @@
+//! Runs the seeds of a world on all cores, and reports the result. It stops at the first seed that fails.
+//!
+//! The report goes to stdout, and does not depend on the machine or on the number of threads. Only a time budget does.
+//! Progress goes to stderr, if that is a terminal.
+
+use std::fmt::Display;
+use std::io::{self, Write as _};
+use std::num::{NonZeroU64, NonZeroUsize};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use std::{fs, panic, thread};
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use triune_sim::{Plan, Summary};
+
+use crate::error::Error;
+use crate::timeline::Timeline;
+use crate::world::World;
+
+/// How a user starts this program.
+pub(crate) const PROGRAM: &str = "scripts/simulate";
+
+#[derive(Args)]
+#[group(skip)]
+#[command(next_help_heading = "Search")]
+pub(crate) struct Options {
+    /// First seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// Number of seeds [default: 1, or no limit with --budget]
+    #[arg(long, value_name = "N")]
+    seeds: Option<NonZeroU64>,
+    /// Start no seed after this time, such as `90s` or `10m`
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    budget: Option<Duration>,
+    /// Number of threads; does not affect the results [default: one for each core]
+    #[arg(long, value_name = "N")]
+    threads: Option<NonZeroUsize>,
+    /// Print every event of the seed that fails, or else of the first seed
+    #[arg(long)]
+    trace: bool,
+    /// Draw the steps that lead to the violation, or else the beginning of the first seed
+    #[arg(long, value_name = "FILE")]
+    svg: Option<PathBuf>,
+    /// Number of events in the picture
+    #[arg(long, value_name = "N", default_value = "80", requires = "svg")]
+    rows: NonZeroUsize,
+}
+
+impl Options {
+    pub(crate) fn run(&self, world: &impl World) -> Result<(), Error> {
+        let summary = self.search(world);
+        let seed = summary.failure.as_ref().map_or(self.seed, |failure| failure.seed);
+        // The search has already printed where a failing seed panics.
+        silence_panics();
+        if self.trace {
+            print(world.trace(seed).join("\n"));
+        }
+        if let Some(path) = &self.svg {
+            let title = format!("{} --seed {seed}", world.arguments());
+            write_svg(&Timeline { title, ..world.timeline(seed, self.rows.get()) }, path)?;
+        }
+        report(&summary, world)
+    }
+
+    fn search(&self, world: &impl World) -> Summary {
+        let seeds_default = if self.budget.is_some() { u64::MAX } else { 1 };
+        let seeds = self.seeds.map_or(seeds_default, NonZeroU64::get);
+        let replay = format!("{PROGRAM} {} --seed {{seed}}", world.arguments());
+        let plan = Plan { first_seed: self.seed, seeds, steps_max: 0, replay };
+        let progress = Progress::new(seeds, self.budget);
+        plan.run_on_threads(self.threads.map_or_else(cores, NonZeroUsize::get), self.budget, |seed| {
+            let result = world.run(seed);
+            progress.count_seed();
+            result
+        })
+    }
+}
+
+/// Prints the result of a search, and fails if a seed has failed or a required event has never occurred.
+fn report(summary: &Summary, world: &impl World) -> Result<(), Error> {
+    let Summary { seeds, steps, faults, hash, next_seed, counters, failure } = summary;
+    print(format!("{seeds} seeds passed, {steps} steps, {faults} faults, next seed {next_seed}, trace {hash}"));
+    if let Some(failure) = failure {
+        print(format!("\nseed {} fails: {}\n", failure.seed, failure.message.trim_end()));
+        print(format!("replay: {} --trace", failure.replay));
+        print(format!("draw:   {} --svg seed-{}.svg", failure.replay, failure.seed));
+        return Err(Error::CheckFailed);
+    }
+    for (name, count) in counters.iter() {
+        print(format!("{count:>10}  {name}"));
+    }
+    if let Err(missing) = counters.require(&world.required_events(*seeds)) {
+        print(format!("\nthe simulation no longer reaches all that it must test in {seeds} seeds; {missing}"));
+        return Err(Error::CheckFailed);
+    }
+    Ok(())
+}
+
+pub(crate) fn write_svg(timeline: &Timeline, path: &Path) -> Result<(), Error> {
+    fs::write(path, timeline.to_svg()).map_err(|source| Error::Write { path: path.to_owned(), source })
+}
+
+pub(crate) fn print(text: impl Display) {
+    // A closed pipe, as with `| head`, is not an error.
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+pub(crate) fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+pub(crate) fn silence_panics() {
+    panic::set_hook(Box::new(|_| ()));
+}
+
+/// A bar that is full when the seeds or the time run out. It disappears when it is dropped.
+struct Progress {
+    bar: ProgressBar,
+    done: AtomicU64,
+    seeds: u64,
+    budget: Option<Duration>,
+}
+
+impl Progress {
+    const LENGTH: u64 = 1_000;
+
+    fn new(seeds: u64, budget: Option<Duration>) -> Self {
+        let style = ProgressStyle::with_template("{elapsed_precise} {bar:30} {msg}").expect("a valid template");
+        Self { bar: ProgressBar::new(Self::LENGTH).with_style(style), done: AtomicU64::new(0), seeds, budget }
+    }
+
+    fn count_seed(&self) {
+        let done = self.done.fetch_add(1, Ordering::Relaxed) + 1;
+        let elapsed = self.bar.elapsed();
+        let share_of_time = self.budget.map_or(0.0, |budget| elapsed.div_duration_f64(budget));
+        let share = share_of_time.max(done as f64 / self.seeds as f64);
+        self.bar.set_position((share * Self::LENGTH as f64) as u64);
+        self.bar.set_message(format!("{done} seeds, {:.0} a minute", 60.0 * done as f64 / elapsed.as_secs_f64()));
+    }
+}

@@ -312,3 +312,48 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().copied();
     literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("a panic").to_owned()
 }
+
+#[cfg(test)]
+mod tests {
+    use triune_consensus::raft::RaftMsg;
+
+    use super::*;
+
+    /// Nodes that break an invariant at their first request, as a protocol with a bug would.
+    struct Broken;
+
+    impl Cluster for Broken {
+        type Msg = RaftMsg;
+
+        fn request(&mut self, _: &Request, turn: &mut Turn<RaftMsg>) -> Result<(), String> {
+            turn.record(Event::Decision { node: NodeId(1), label: "too early".to_owned() });
+            panic!("G5: a commit without a quorum");
+        }
+
+        fn receive(&mut self, _: Link, _: RaftMsg, _: &mut Turn<RaftMsg>) {}
+
+        fn sync(&mut self, _: NodeId, _: &mut Turn<RaftMsg>) {}
+
+        fn deadline(&self, _: NodeId) -> Option<Nanos> {
+            None
+        }
+
+        fn timeout(&mut self, _: NodeId, _: &mut Turn<RaftMsg>) {}
+
+        fn crash(&mut self, _: NodeId) {}
+
+        fn restart(&mut self, _: NodeId, _: &mut Turn<RaftMsg>) {}
+
+        fn status(&self, _: NodeId) -> String {
+            String::new()
+        }
+    }
+
+    #[test]
+    fn a_failed_assertion_ends_the_timeline_after_the_step_that_caused_it() {
+        let script = Script::parse("protocol raft\npropose 1 x\nnote not reached").unwrap();
+        let timeline = play(&script, Broken).unwrap();
+        assert!(matches!(timeline.events[..], [(_, Event::Decision { .. }), (_, Event::Violation(_))]), "{timeline}");
+        assert_eq!(timeline.violation(), Some("G5: a commit without a quorum"));
+    }
+}

@@ -34,6 +34,9 @@ pub(super) struct Routed<M> {
     from: Role,
     to: Role,
     msg: M,
+    /// The message is not about the script's transaction. A restarted coordinator of Paxos Commit has each ID aborted
+    /// that it had reserved, and a reader must not take that for the transaction's outcome.
+    is_about_unused_id: bool,
 }
 
 /// One state machine and its log.
@@ -53,7 +56,7 @@ type SiteTurn<P> = Turn<Routed<<P as Protocol>::Msg>>;
 
 impl<M: Label> Label for Routed<M> {
     fn label(&self) -> String {
-        self.msg.label()
+        if self.is_about_unused_id { format!("{} for an unused ID", self.msg.label()) } else { self.msg.label() }
     }
 }
 
@@ -125,7 +128,10 @@ impl<P: Protocol<Msg: CommitLabel>> Sites<P> {
         for effect in effects {
             match effect {
                 Effect::Persist(write) => self.site(at).unsynced.push(write),
-                Effect::Send { to, msg, .. } => turn.send(at.node, to.node, Routed { from: at.role, to: to.role, msg }),
+                Effect::Send { txn, to, msg, .. } => {
+                    let routed = Routed { from: at.role, to: to.role, msg, is_about_unused_id: Some(txn) != self.txn };
+                    turn.send(at.node, to.node, routed);
+                }
                 Effect::Resource { op, .. } => responses.push(self.call_resource(at.node, op, turn)),
                 Effect::Reply { result: Ok(outcome), .. } => self.decide(at.node, outcome, turn),
                 Effect::Reply { result: Err(error), .. } => {
@@ -219,7 +225,7 @@ impl<P: Protocol<Msg: CommitLabel>> Cluster for Sites<P> {
         }
     }
 
-    fn receive(&mut self, link: Link, Routed { from, to, msg }: Self::Msg, turn: &mut SiteTurn<P>) {
+    fn receive(&mut self, link: Link, Routed { from, to, msg, .. }: Self::Msg, turn: &mut SiteTurn<P>) {
         let input = Input::Message { from: Address { node: link.from, role: from }, msg };
         self.step(Address { node: link.to, role: to }, input, turn);
     }

@@ -169,6 +169,13 @@ fn the_other_protocols_decide_without_their_coordinator() {
 }
 
 #[test]
+fn an_abort_of_a_reserved_id_is_not_shown_as_the_outcome() {
+    Run::changed("two-phase-crash", &[("protocol two-phase", "protocol paxos-commit")])
+        .shows(&["coordinator c restarts", "acceptor a1 sends ABORT for an unused ID", "coordinator c committed"])
+        .never("sends ABORT to");
+}
+
+#[test]
 fn three_phase_commit_decides_both_ways_in_a_partition() {
     Run::named("three-phase-partition")
         .shows(&["Partition", "participant p1 decides: commit", "participant p2 decides: abort", "Violation"])

@@ -1,0 +1,73 @@
+//! The options, the output and the exit codes of the program.
+
+use crate::{CONSENSUS, passes, simulate, take_picture};
+
+#[test]
+fn one_seed_prints_the_same_trace_twice() {
+    for protocol in CONSENSUS {
+        let [first, second] = [(); 2].map(|()| passes(&format!("consensus {protocol} --seed 7 --steps 600 --trace")));
+        assert_eq!(first, second, "{protocol}");
+        for kind in ["timeout", "message", "send", "write", "apply", "role", "propose"] {
+            assert!(first.lines().any(|line| line.split_whitespace().nth(2) == Some(kind)), "no {kind} in\n{first}");
+        }
+        assert!(first.contains("1 seeds passed, ") && first.contains("  writes acknowledged"), "{first}");
+    }
+    assert!(passes("commit presumed-abort --steps 100 --trace").contains(" Participant Message {"));
+}
+
+#[test]
+fn many_seeds_are_counted_the_same_on_one_thread_and_on_two() {
+    let [one, two] = [1, 2].map(|threads| passes(&format!("consensus raft --seeds 6 --steps 500 --threads {threads}")));
+    assert!(one.starts_with("6 seeds passed, "), "{one}");
+    assert_eq!(one, two);
+}
+
+#[test]
+fn a_search_ends_with_its_budget_or_its_seeds() {
+    assert!(passes("consensus raft --budget 0s").starts_with("0 seeds passed, "));
+    assert!(passes("consensus raft --budget 1day --seeds 2 --steps 100").starts_with("2 seeds passed, "));
+}
+
+#[test]
+fn only_the_named_faults_are_injected() {
+    let calm = passes("consensus raft --seeds 3 --steps 500 --faults");
+    assert!(calm.contains(" 0 faults, "), "{calm}");
+    let some = passes("consensus raft --seeds 6 --steps 3000 --faults pause,power-loss");
+    assert!(some.contains("  pauses") && some.contains("  power losses") && !some.contains("partitions"), "{some}");
+}
+
+#[test]
+fn a_seed_of_each_world_is_drawn() {
+    for (world, labels) in [
+        ("consensus raft --steps 100", ["RequestVote", "leader in t1"]),
+        ("commit presumed-abort --steps 100", ["PREPARE", "client submits"]),
+        ("member raft --seed 10 --workload restore --steps 100", ["leader of g0", "g0 #1"]),
+    ] {
+        passes(&format!("{world} --svg passing.svg"));
+        let picture = take_picture("passing.svg");
+        assert!(labels.iter().all(|label| picture.contains(label)), "{world}: {picture}");
+    }
+}
+
+#[test]
+fn scenarios_are_listed_printed_and_drawn() {
+    assert!(passes("scenario").lines().any(|line| line.starts_with("raft-election ")));
+    assert!(passes("scenario raft-election").contains("RequestVote"));
+    passes("scenario raft-election --svg scenario.svg");
+    assert!(take_picture("scenario.svg").contains("RequestVote"));
+}
+
+#[test]
+fn wrong_arguments_exit_with_2_and_list_the_valid_values() {
+    for (arguments, hint) in [
+        ("consensus viewstamped", "raft"),
+        ("consensus raft --faults earthquake", "power-loss-of-all"),
+        ("consensus raft --seeds 0", "--seeds"),
+        ("scenario earthquake", "raft-election"),
+        ("commit e3pc --steps 1 --svg no/such/directory.svg", "cannot write"),
+        ("", "consensus"),
+    ] {
+        let run = simulate(arguments);
+        assert!(run.code == Some(2) && run.stderr.contains(hint), "{arguments}: {run:?}");
+    }
+}

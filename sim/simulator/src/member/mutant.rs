@@ -22,7 +22,7 @@ pub enum Mutant {
     NoReceipts,
     /// A backup does not pause the decisions of transactions across groups
     BackupWithoutFreeze,
-    /// Kafka's requests carry no stamps, so a late one joins the next transaction
+    /// Kafka's requests carry no stamps, so nothing stops one that arrives late
     NoStamps,
     /// The archive cuts all logs at one log time
     CutByLogTime,

@@ -18,8 +18,8 @@ pub struct Recorder {
     txns: Vec<TxnId>,
     /// The transaction that last changed on any machine.
     last_subject: Option<TxnId>,
-    /// The transaction that each resource has last committed.
-    last_commits: BTreeMap<NodeId, TxnId>,
+    /// The transactions that each resource has committed, in order.
+    commits: BTreeMap<NodeId, Vec<TxnId>>,
     /// The transactions of the current machine before its step.
     before: Vec<TxnView>,
     /// Whether a timer has caused the current step.
@@ -113,8 +113,10 @@ impl Recorder {
     pub fn applied(&mut self, at: Nanos, node: NodeId, txn: TxnId, outcome: Outcome) {
         let text = if outcome == Outcome::Commit { "resource commits" } else { "resource rolls back" };
         self.recording.note(at, node, text, about(txn));
-        if outcome == Outcome::Commit {
-            self.last_commits.insert(node, txn);
+        let commits = self.commits.entry(node).or_default();
+        // A recovery repeats old commits.
+        if outcome == Outcome::Commit && !commits.contains(&txn) {
+            commits.push(txn);
         }
         self.last_subject = Some(txn);
     }
@@ -131,8 +133,8 @@ impl Recorder {
         };
         let words = || violation.split([' ', ',', ':', '\n']);
         let named = words().find_map(|word| self.txns.iter().find(|txn| format!("{txn:?}") == word));
-        let of_node = words().find_map(|word| self.last_commits.iter().find(|(node, _)| format!("{node:?}") == word));
-        let subject = named.or(of_node.map(|(_, txn)| txn)).copied().or(self.last_subject);
+        let of_node = words().find_map(|word| self.commits.iter().find(|(node, _)| format!("{node:?}") == word));
+        let subject = named.or(of_node.and_then(|(_, commits)| commits.last())).copied().or(self.last_subject);
         self.recording.failure(end, &violation, rows, |txn| Some(*txn) == subject)
     }
 }

@@ -20,7 +20,7 @@ mod saver;
 use std::fmt;
 use std::path::Path;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -230,7 +230,13 @@ impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A>
         let View { role, leader, epoch, .. } = replica.view();
         let (report_role, role) = watch::channel(Some(RoleChange { role, leader, epoch }));
         let (submit_job, jobs) = mpsc::channel();
-        let router = Router::<P, A> { calls: Arc::clone(&calls), role: report_role, jobs: submit_job };
+        let directory = Arc::new(directory);
+        let router = Router::<P, A> {
+            calls: Arc::clone(&calls),
+            role: report_role,
+            directory: Arc::downgrade(&directory),
+            jobs: submit_job,
+        };
         let handle = Driver::new(config.driver.clone()).start(replica, wal.into(), Arc::clone(&transport), router)?;
         let driver = Arc::new(StopOnDrop(handle.clone()));
 
@@ -310,8 +316,21 @@ impl<P: Protocol, A: App> Opened<P, A> {
 struct Router<P: Protocol, A: App> {
     calls: Arc<Calls<OutputOf<P, A>>>,
     role: watch::Sender<Option<RoleChange>>,
+    /// The saver owns it, so that its lock ends with that thread.
+    directory: Weak<Directory>,
     /// Sending fails only after the saver has failed, which stops the replica.
     jobs: mpsc::Sender<Job>,
+}
+
+impl<P: Protocol, A: App> Router<P, A> {
+    /// Records the loss of data, and stops the replica. The saver may be busy with the application's code for any time,
+    /// and a crash meanwhile would let the replica vote again. So this write is not left to it.
+    fn retire(&self) {
+        if let Some(Err(error)) = self.directory.upgrade().map(|directory| directory.retire()) {
+            tracing::error!(%error, "cannot record the loss of data; do not restart this replica");
+        }
+        drop(self.jobs.send(Job::DataLost));
+    }
 }
 
 impl<P: Protocol<Detail: Send> + 'static, A: App> OutputSink<OutputOf<P, A>> for Router<P, A> {
@@ -329,7 +348,7 @@ impl<P: Protocol<Detail: Send> + 'static, A: App> OutputSink<OutputOf<P, A>> for
             }
             ReplicaOutput::Save(snapshot) => drop(self.jobs.send(Job::Save(snapshot))),
             ReplicaOutput::Serialize(snapshot) => drop(self.jobs.send(Job::Serialize(snapshot))),
-            ReplicaOutput::LogLost => drop(self.jobs.send(Job::Retire)),
+            ReplicaOutput::LogLost => self.retire(),
         }
     }
 }
@@ -396,3 +415,47 @@ async fn before<T>(
 const CHANGE_RETRY: Duration = Duration::from_millis(20);
 /// How long the last frames of a stopped replica may take to leave.
 const TRANSPORT_DRAIN_MS: u64 = 1_000;
+
+#[cfg(all(test, feature = "raft"))]
+mod tests {
+    use triune_storage::MemDisk;
+
+    use super::*;
+    use crate::Entry;
+    use crate::raft::Raft;
+    use crate::replica::AppError;
+
+    struct Stateless;
+
+    impl App for Stateless {
+        type Response = ();
+        type Query = ();
+        type QueryResult = ();
+
+        fn apply(&mut self, _: &Entry) {}
+
+        fn query(&self, (): ()) {}
+
+        fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
+            Bytes::new
+        }
+
+        fn restore(&mut self, _: Bytes) -> Result<(), AppError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_loss_of_data_is_recorded_while_the_saver_is_busy() {
+        let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+        let config = |start| HostedConfig::new(NodeId(1), start);
+        let opened = Opened::<Raft, _>::recover(Arc::clone(&disk), config(Start::Join), Stateless).unwrap();
+        let directory = Arc::new(opened.directory);
+        let (jobs, _never_read) = mpsc::channel();
+        let (calls, role) = (Arc::new(Calls::new()), watch::Sender::new(None));
+        let mut router = Router::<Raft, Stateless> { calls, role, directory: Arc::downgrade(&directory), jobs };
+
+        router.output(ReplicaOutput::LogLost);
+        assert!(matches!(Directory::open(disk, &config(Start::Restart), Raft::NAME), Err(OpenError::DataLost(_))));
+    }
+}

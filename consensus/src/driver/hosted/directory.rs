@@ -113,9 +113,8 @@ impl Directory {
     }
 
     /// Prevents any further start.
-    pub(super) fn retire(&mut self) -> Result<(), DiskError> {
-        self.identity.removed = true;
-        self.identity.save(&*self.disk)
+    pub(super) fn retire(&self) -> Result<(), DiskError> {
+        Identity { removed: true, ..self.identity.clone() }.save(&*self.disk)
     }
 
     fn write_and_rename(&self, state: &[u8]) -> Result<(), DiskError> {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -20,12 +21,12 @@ use crate::replica::{ReplicaRequest, SnapshotToSave, SnapshotToSend};
 pub(super) enum Job {
     Save(SnapshotToSave),
     Serialize(SnapshotToSend),
-    /// The log has lost acknowledged entries.
-    Retire,
+    /// The log has lost acknowledged entries, so the replica must stop.
+    DataLost,
 }
 
 pub(super) struct Saver<Q> {
-    pub(super) directory: Directory,
+    pub(super) directory: Arc<Directory>,
     /// Closes when the driver exits.
     pub(super) jobs: mpsc::Receiver<Job>,
     pub(super) driver: DriverHandle<ReplicaRequest<Q>>,
@@ -44,7 +45,7 @@ impl<Q: Send + 'static> Saver<Q> {
         Ok(result)
     }
 
-    fn run(mut self) -> Result<(), ExitError> {
+    fn run(self) -> Result<(), ExitError> {
         // States that wait for disk space, oldest first. Other jobs continue meanwhile: the replica that replaces this
         // one may need a snapshot from it.
         let mut unsaved = VecDeque::new();
@@ -54,7 +55,7 @@ impl<Q: Send + 'static> Saver<Q> {
             match self.jobs.recv_timeout(wait) {
                 Ok(Job::Save(snapshot)) => unsaved.push_back(snapshot.serialize()),
                 Ok(Job::Serialize(snapshot)) => self.serialize_for_peers(snapshot),
-                Ok(Job::Retire) => return Err(self.retire()),
+                Ok(Job::DataLost) => return Err(ExitError::DataLost),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
@@ -85,12 +86,5 @@ impl<Q: Send + 'static> Saver<Q> {
         if self.driver.exit().is_none() {
             let _stopped = self.driver.request_blocking(ReplicaRequest::Serialized(snapshot.serialize()));
         }
-    }
-
-    fn retire(&mut self) -> ExitError {
-        if let Err(error) = self.directory.retire() {
-            tracing::error!(%error, "cannot record the loss of data; do not restart this replica");
-        }
-        ExitError::DataLost
     }
 }

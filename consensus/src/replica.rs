@@ -168,7 +168,7 @@ pub struct ReplicaConfig {
     /// state is thus saved less often. Each entry counts 512 bytes more than its payload. 0, the default, disables it.
     pub save_bytes: u64,
     /// Whether the application saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose
-    /// log was compacted cannot be recovered. Default true.
+    /// log was compacted cannot be recovered. [`ReplicaOutput::Serialize`] needs a response either way. Default true.
     pub durable: bool,
 }
 

@@ -132,6 +132,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             self.outgoing.pop_first();
         }
         self.advance(now, Input::Snapshot(SnapshotEvent::Taken(Some(*meta))), out);
+        self.save_if_due(out);
     }
 
     /// Appends a chunk to the incoming snapshot. A duplicate chunk is ignored, and a gap fails the transfer.
@@ -190,6 +191,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
         installed
     }
 
+    /// Begins a save if one is due and no snapshot is in progress. The end of each snapshot calls this too, because a full
+    /// log may apply nothing until it is compacted.
     pub(super) fn save_if_due(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let ReplicaConfig { save_every, save_bytes, .. } = self.config;
         let has_entries = save_every > 0 && self.descriptor.position.index.0 - self.saved.0 >= save_every;
@@ -220,6 +223,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             Input::Compact { upto: self.saved }
         };
         self.advance(now, input, out);
+        self.save_if_due(out);
     }
 
     /// Pairs `serialize`, which yields the current state, with the current position.

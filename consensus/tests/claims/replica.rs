@@ -229,9 +229,20 @@ fn a_peer_is_offered_the_state_at_its_request_and_no_save_overtakes_that() {
     replica.write();
     let offered = replica.serialize();
     assert_eq!((offered.descriptor.position.index, offered.bytes), (Index(2), 8));
-    replica.write();
     let outputs = replica.outputs();
     assert!(matches!(outputs[..], [ReplicaOutput::Save(_)]), "{outputs:?}");
+}
+
+#[test]
+fn a_save_that_comes_due_during_another_needs_no_further_write() {
+    let mut replica = Follower::of(ReplicaConfig { save_every: 1, ..ReplicaConfig::default() });
+    replica.lead_after(TERM);
+    replica.write();
+    assert!(matches!(replica.outputs()[..], [ReplicaOutput::Save(_)]));
+    replica.step(MachineInput::Request(ReplicaRequest::Saved { bytes: 0 }));
+    assert!(matches!(replica.outputs()[..], [ReplicaOutput::Save(_)]));
+    replica.step(MachineInput::Request(ReplicaRequest::Saved { bytes: 8 }));
+    assert!(replica.outputs().is_empty());
 }
 
 #[test]

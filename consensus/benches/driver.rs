@@ -12,7 +12,9 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use triune_consensus::driver::{Driver, DriverConfig, DriverHandle, MemLog};
 use triune_consensus::raft::Raft;
-use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, Token};
+use triune_consensus::replica::{
+    App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, SnapshotToSend, Token,
+};
 use triune_consensus::{Config, Configuration, Entry, Recovered, Role};
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{GroupId, Nanos, NodeId, Transport};
@@ -49,11 +51,13 @@ impl App for Count {
 enum Event {
     Leads(usize),
     Applied(Token),
+    /// A follower of this replica has fallen behind the compacted log.
+    Serialize(usize, SnapshotToSend),
 }
 
 struct Cluster {
     handles: Vec<DriverHandle<ReplicaRequest<()>>>,
-    words: mpsc::Receiver<Event>,
+    events: mpsc::Receiver<Event>,
     leader: usize,
     _runtime: tokio::runtime::Runtime,
 }
@@ -63,7 +67,7 @@ impl Cluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
         let _inside = runtime.enter();
         let network = MemNetwork::new(MemConfig::default());
-        let (tell, words) = mpsc::channel();
+        let (report, events) = mpsc::channel();
         let mut handles = Vec::new();
         for (at, node) in NODES.into_iter().enumerate() {
             let formed = Recovered { formed: Some(Configuration::of(NODES)), ..Recovered::default() };
@@ -71,21 +75,22 @@ impl Cluster {
             let config = ReplicaConfig { durable: false, save_every: 100_000, ..ReplicaConfig::default() };
             let replica = Replica::<Raft, _>::recover(protocol, config, Nanos::ZERO, formed, Count(0), None).unwrap();
             let transport: Arc<dyn Transport> = Arc::new(network.join(node).unwrap());
-            let tell = tell.clone();
+            let report = report.clone();
             let sink = move |output| match output {
-                ReplicaOutput::Applied { token, .. } => drop(tell.send(Event::Applied(token))),
-                ReplicaOutput::Role(change) if change.role == Role::Leader => drop(tell.send(Event::Leads(at))),
+                ReplicaOutput::Applied { token, .. } => drop(report.send(Event::Applied(token))),
+                ReplicaOutput::Role(change) if change.role == Role::Leader => drop(report.send(Event::Leads(at))),
+                ReplicaOutput::Serialize(snapshot) => drop(report.send(Event::Serialize(at, snapshot))),
                 _ => {}
             };
             let log = MemLog::new().open();
             handles.push(Driver::spawn(replica, log, transport, sink, DriverConfig::default()).unwrap());
         }
         let leader = loop {
-            if let Event::Leads(at) = words.recv().unwrap() {
+            if let Event::Leads(at) = events.recv().unwrap() {
                 break at;
             }
         };
-        Self { handles, words, leader, _runtime: runtime }
+        Self { handles, events, leader, _runtime: runtime }
     }
 
     fn propose(&self, token: u64) {
@@ -94,17 +99,25 @@ impl Cluster {
         self.handles[self.leader].request(request).unwrap();
     }
 
+    fn next_applied(&self) -> Token {
+        loop {
+            match self.events.recv().unwrap() {
+                Event::Applied(token) => return token,
+                Event::Serialize(at, snapshot) => {
+                    self.handles[at].request(ReplicaRequest::Serialized(snapshot.serialize())).unwrap();
+                }
+                Event::Leads(_) => {}
+            }
+        }
+    }
+
     /// Keeps `proposers` commands in flight until `commands` are applied.
     fn run(&self, proposers: u64, commands: u64) -> Duration {
         let began = Instant::now();
         let mut sent = proposers.min(commands);
         (0..sent).for_each(|token| self.propose(token));
         for _ in 0..commands {
-            let token = loop {
-                if let Event::Applied(token) = self.words.recv().unwrap() {
-                    break token;
-                }
-            };
+            let token = self.next_applied();
             if sent < commands {
                 self.propose(token.0);
                 sent += 1;

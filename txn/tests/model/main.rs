@@ -5,7 +5,7 @@
 //!
 //! `cargo test -p triune-txn --test model -- --nocapture` prints states, transitions and what was seen. The searches
 //! run to an empty queue; one that reaches a limit fails. Unoptimised code (a `debug` directory) searches small bounds;
-//! the full ones are searched with `--profile sim` or `--release`.
+//! the full ones are searched with `--profile checked` or `--release`.
 //! `TRIUNE_MODEL_BOUNDS=participants,crashes,recoveries,attempts` selects others, `TRIUNE_MODEL_PROGRESS=1` shows each
 //! depth.
 

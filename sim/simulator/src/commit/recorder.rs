@@ -153,6 +153,6 @@ const fn state_of(txn: &TxnView) -> &'static str {
         (None, Phase::PreCommitted) => "pre-commit",
         (None, Phase::PreAborted) => "pre-abort",
         (None, Phase::Terminating) => "attempt",
-        (None, Phase::Deciding | Phase::Finished) => "end",
+        (None, Phase::Deciding | Phase::Finished) => "log record",
     }
 }

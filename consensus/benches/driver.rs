@@ -73,7 +73,9 @@ impl Cluster {
             let formed = Recovered { formed: Some(Configuration::of(NODES)), ..Recovered::default() };
             let protocol = Config::new(GroupId(0), node, node.0);
             let config = ReplicaConfig { durable: false, save_every: 100_000, ..ReplicaConfig::default() };
-            let replica = Replica::<Raft, _>::recover(protocol, config, Nanos::ZERO, formed, Count(0), None).unwrap();
+            // Only the first replica's election timeout is over at once. A rival could depose the first leader.
+            let started_at = if at == 0 { Nanos::ZERO } else { (DriverConfig::default().clock)() };
+            let replica = Replica::<Raft, _>::recover(protocol, config, started_at, formed, Count(0), None).unwrap();
             let transport: Arc<dyn Transport> = Arc::new(network.join(node).unwrap());
             let report = report.clone();
             let sink = move |output| match output {

@@ -275,6 +275,12 @@ impl<D> OutputSink<ReplicaOutput<u64, u64, D>> for Sink {
             ReplicaOutput::Applied { token, response, .. } => self.applied.push((token, response)),
             ReplicaOutput::Role(change) if change.role == Role::Leader => drop(self.leads.try_send(self.at)),
             ReplicaOutput::Serialize(snapshot) => drop(self.snapshots.send(snapshot)),
+            // Its proposer then ends the run with an error, instead of waiting forever.
+            ReplicaOutput::Rejected { token, .. }
+            | ReplicaOutput::Lost { token }
+            | ReplicaOutput::Unknown { token } => {
+                drop(self.waiters.lock().expect("the lock is not poisoned").leave(token));
+            }
             _ => {}
         }
     }
@@ -319,7 +325,9 @@ where
     let mut handles = Vec::new();
     for (at, node) in NODES.into_iter().enumerate() {
         let limits = ReplicaConfig { durable: false, save_every: COMPACT_EVERY, ..ReplicaConfig::default() };
-        let replica = Replica::<P, _>::recover(config(node), limits, Nanos::ZERO, formed(), Count(0), None);
+        // Only the first replica's election timeout is over at once. A rival could depose the first leader.
+        let started_at = if at == 0 { Nanos::ZERO } else { (DriverConfig::default().clock)() };
+        let replica = Replica::<P, _>::recover(config(node), limits, started_at, formed(), Count(0), None);
         let driver = Driver::new(DriverConfig::default());
         let transport = Arc::new(network.join(node).expect("a new end"));
         transport.deliver_to(Arc::new(driver.event_sink()));

@@ -220,7 +220,7 @@ def consume(size, readers, topic, number):
 
 def compare_all():
     if contestants := contestants_of("small", "large", "partitions", *READERS):
-        with warm_clusters(3, contestants, [SMALL, LARGE]) as clusters:
+        with warm_clusters(3, contestants, [SMALL, LARGE] if "small" in ROWS else [LARGE]) as clusters:
             # The closer comparisons come later, when the JVMs are warmest.
             compare_producers(clusters, "small", SMALL, contestants_of("small"))
             compare_producers(clusters, "large", LARGE, contestants_of("large", "partitions"))

@@ -384,7 +384,7 @@ mod tests {
                 stand_in_disks: Vec::new(),
                 spare_memory_bytes: None,
                 blocked_groups: Vec::new(),
-                digests: vec![DigestSample { group: 1, replica: 2, epoch: 3, index: 4, digest: 5 }],
+                digests: vec![DigestSample { group: 1, replica: 2, epoch: 3, index: 4, digest: 5, is_outvoted: false }],
                 footprints: Vec::new(),
                 footprint_limit: None,
             }),

@@ -72,6 +72,9 @@ pub(crate) struct DigestSample {
     pub(crate) index: u64,
     #[prost(fixed64, tag = "5")]
     pub(crate) digest: u64,
+    /// Whether the replica knows that a majority has another digest.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_outvoted: bool,
 }
 
 /// Whether a member can accept writes and leaderships. A change is sent immediately.

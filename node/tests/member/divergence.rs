@@ -198,6 +198,22 @@ fn without_a_majority_that_agrees_all_serve_and_report_it() {
     assert_eq!([0, 1, 2].map(|n| disputed(&c, n)), [0, 0, 0]);
 }
 
+/// A move has the same effect if it promotes a learner that got its snapshot from the diverged replica.
+#[test]
+fn a_replica_that_was_outvoted_does_not_help_to_outvote_another() {
+    let mut c = cluster(ProtocolKind::Raft);
+    let good = c.leader().unwrap();
+    let [first, second] = [(good + 1) % 3, (good + 2) % 3];
+    restart_with(&mut c, first, FIRST_GROUP, 7);
+    c.run_for(Nanos::from_secs(3));
+    assert_eq!(diverged(&c), [first]);
+
+    restart_with(&mut c, second, FIRST_GROUP, 7);
+    c.run_for(Nanos::from_secs(10));
+    assert_eq!(diverged(&c), [first]);
+    assert_eq!(read(&mut c, good, FIRST_GROUP), Ok(20));
+}
+
 #[test]
 fn the_comparisons_do_not_grow_with_the_writes() {
     for writes_per_s in [1, 10, 500] {

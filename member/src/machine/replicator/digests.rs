@@ -13,7 +13,8 @@
 //! 1. Only samples of the same position are compared, so lag, restarts and snapshots cause no difference.
 //! 2. A sample counts only if its replica ID votes in the local configuration. After a forced recovery, an old replica
 //!    can have other entries at the same positions. The new history has new IDs.
-//! 3. A single voter never outvotes another replica.
+//! 3. A single voter never outvotes another replica, and one that was outvoted does not count. Otherwise a change of the
+//!    voters could make the diverged replicas a majority, and the last correct one would give up its state.
 //! 4. A group stays diverged until the member restarts. Its replica still votes, but sends no snapshot.
 //! 5. The stores keep their digests up to date, so a sample reads no data. A group takes at most three in a second.
 
@@ -39,8 +40,8 @@ pub(super) struct Digests {
 /// One replica's recent samples, and those of the voters of its group.
 #[derive(Debug, Default)]
 pub(super) struct Samples {
-    /// The digests by index and epoch, and by replica ID.
-    recent: BTreeMap<(u64, u64), BTreeMap<NodeId, u64>>,
+    /// The digests by index and epoch, and by replica ID. `None` for a replica that was outvoted.
+    recent: BTreeMap<(u64, u64), BTreeMap<NodeId, Option<u64>>>,
     /// The replica's newest sample, and when it is sent next.
     own: Option<(DigestSample, Nanos)>,
     activity: Activity,
@@ -101,7 +102,8 @@ impl Replicator {
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let replica = slot.aliases.own().unwrap_or(self.node).0;
-        let sample = DigestSample { group: group.0, replica, epoch: position.epoch.0, index: position.index.0, digest };
+        let (epoch, index) = (position.epoch.0, position.index.0);
+        let sample = DigestSample { group: group.0, replica, epoch, index, digest, is_outvoted: false };
         slot.samples.own = Some((sample, turn.now));
         self.compare(turn, sample);
     }
@@ -175,7 +177,8 @@ impl Replicator {
 
     /// Records a sample of the local replica or of a voter, and acts on the verdict at its position.
     fn compare(&mut self, turn: &mut Turn<'_>, sample: DigestSample) {
-        let DigestSample { index, epoch, digest, .. } = sample;
+        let DigestSample { index, epoch, .. } = sample;
+        let digest = (!sample.is_outvoted).then_some(sample.digest);
         let group = GroupId(sample.group);
         let replica = NodeId(sample.replica);
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -192,15 +195,18 @@ impl Replicator {
             self.digests.mismatches += 1;
             tracing::warn!(%group, index, %own, ?digests, "the digests of the replicas differ");
         }
-        let Some(own_digest) = digests.get(&own).copied() else { return samples.trim() };
-        let verdict = judge(own_digest, digests, &config);
+        let counted: BTreeMap<_, _> =
+            digests.iter().filter_map(|(replica, digest)| Some((*replica, (*digest)?))).collect();
+        let Some(own_digest) = counted.get(&own).copied() else { return samples.trim() };
+        let verdict = judge(own_digest, &counted, &config);
         samples.trim();
 
         match verdict {
             Verdict::Diverged => {
                 samples.dispute = Dispute::None;
                 // The peers must count this mismatch, because the repair resets the counters of this member.
-                samples.own = Some((DigestSample { replica: own.0, digest: own_digest, ..sample }, turn.now));
+                let outvoted = DigestSample { replica: own.0, digest: own_digest, is_outvoted: true, ..sample };
+                samples.own = Some((outvoted, turn.now));
                 self.on_diverged(turn, group, index);
             }
             Verdict::Confirmed if index > samples.confirmed => {

@@ -1,5 +1,6 @@
 //! The words of the atomic commit protocols for their messages. A message has the same name in all that send it.
 
+use triune_transport::NodeId;
 use triune_txn::commit::{Base, Outcome, Vote};
 use triune_txn::two_phase::TxnStatus;
 use triune_txn::{e3pc, paxos_commit, three_phase, two_phase};
@@ -8,6 +9,11 @@ use super::Label;
 
 /// A message of an atomic commit protocol.
 pub trait CommitLabel: Label {
+    /// Like [`Label::label`], with the caller's names for the nodes that the message mentions.
+    fn label_with_names(&self, _name: impl Fn(NodeId) -> String) -> String {
+        self.label()
+    }
+
     /// Describes the record that the sender forces to its log with this message, if the sender's
     /// [`Phase`](triune_txn::commit::Phase) does not tell.
     fn forced_record(&self) -> Option<String> {
@@ -119,6 +125,12 @@ impl CommitLabel for e3pc::Msg {
 
 impl Label for paxos_commit::Msg {
     fn label(&self) -> String {
+        self.label_with_names(|node| format!("{node:?}"))
+    }
+}
+
+impl CommitLabel for paxos_commit::Msg {
+    fn label_with_names(&self, name: impl Fn(NodeId) -> String) -> String {
         match self {
             Self::Base(base) => base.label(),
             Self::Prepared { .. } => "2a(b0, prepared)".to_owned(),
@@ -129,15 +141,17 @@ impl Label for paxos_commit::Msg {
             Self::Phase1b { ballot, accepted: Some((_, accepted)), .. } => {
                 format!("1b(b{}, {})", ballot.round, outcome(*accepted))
             }
-            Self::Phase1b { ballot, prepared, .. } => format!("1b(b{}, {} prepared)", ballot.round, prepared.len()),
+            Self::Phase1b { ballot, prepared, .. } if prepared.is_empty() => format!("1b(b{}, no votes)", ballot.round),
+            Self::Phase1b { ballot, prepared, .. } => {
+                let names = Vec::from_iter(prepared.iter().copied().map(name));
+                format!("1b(b{}, prepared: {})", ballot.round, names.join(", "))
+            }
             Self::Phase2a { ballot, outcome: value, .. } => format!("2a(b{}, {})", ballot.round, outcome(*value)),
             Self::Phase2b { ballot, .. } => format!("2b(b{})", ballot.round),
             Self::Preempted { promised, .. } => format!("PREEMPTED(b{})", promised.round),
         }
     }
-}
 
-impl CommitLabel for paxos_commit::Msg {
     fn forced_record(&self) -> Option<String> {
         match self {
             Self::Accepted { .. } => Some("accepted b0".to_owned()),

@@ -180,7 +180,13 @@ impl Label for ZabMsg {
             Self::Cepoch { accepted, .. } => format!("CEPOCH(e{})", accepted.0),
             Self::NewEpoch { epoch, .. } => format!("NEWEPOCH(e{})", epoch.0),
             Self::AckEpoch { summary, .. } if summary.last.index.0 == 0 => "ACK-E(empty history)".to_owned(),
-            Self::AckEpoch { summary, .. } => format!("ACK-E(#{} in e{})", summary.last.index.0, summary.current.0),
+            Self::AckEpoch { summary, .. } => {
+                let history = format!("#{} in e{}", summary.last.index.0, summary.current.0);
+                match summary.committed.index.0 {
+                    0 => format!("ACK-E({history})"),
+                    commit => format!("ACK-E({history}, committed #{commit})"),
+                }
+            }
             Self::Outdated { accepted } => format!("Outdated(e{})", accepted.0),
             Self::Pull { after, .. } => format!("Pull(after #{})", after.index.0),
             Self::History { entries: sent, .. } => format!("History({})", entries(sent)),

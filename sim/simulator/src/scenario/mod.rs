@@ -1,18 +1,5 @@
 //! Scenarios: short scripts that lead the real protocol code through one chosen run, and record its [`Timeline`].
 //!
-//! ```
-//! let script = "
-//!     protocol raft
-//!     timeout 1
-//!     settle
-//!     propose 1 x
-//!     settle
-//! ";
-//! let timeline = triune_simulator::scenario::run_script(script)?;
-//! assert!(timeline.to_string().contains("decides: commit #2 x"));
-//! # Ok::<(), triune_simulator::scenario::Error>(())
-//! ```
-//!
 //! `docs/protocols/scenarios.md` describes the language, and the directory `scenarios` has the book's scripts.
 //!
 //! | file | contents |
@@ -51,7 +38,7 @@ const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 #[non_exhaustive]
 pub enum Error {
     /// There is no such scenario or file. Choose a name from [`list`].
-    #[error("`{name}` is neither a file nor a scenario; the scenarios are {}", names().join(", "))]
+    #[error("`{name}` is neither a file nor a scenario. {}`scripts/simulate scenario` lists them", suggestion(name))]
     Unknown {
         /// The name that was requested.
         name: String,
@@ -121,6 +108,14 @@ fn names() -> Vec<String> {
         Vec::from_iter(files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".txt")?.to_owned())));
     names.sort();
     names
+}
+
+/// A sentence that names the scenario most similar to `name`. It is empty if none is similar.
+fn suggestion(name: &str) -> String {
+    const SIMILARITY_MIN: f64 = 0.5;
+    let scored = names().into_iter().map(|other| (strsim::sorensen_dice(name, &other), other));
+    let nearest = scored.filter(|(score, _)| *score >= SIMILARITY_MIN).max_by(|a, b| a.0.total_cmp(&b.0));
+    nearest.map(|(_, other)| format!("Did you mean `{other}`? ")).unwrap_or_default()
 }
 
 fn path_of(name: &str) -> PathBuf {

@@ -38,8 +38,7 @@ pub(super) fn play<C: Cluster>(script: &Script, cluster: C) -> Result<Timeline, 
             }
         }
     }
-    player.timeline.start_at(player.first_drawn);
-    Ok(player.timeline)
+    Ok(player.finish())
 }
 
 /// Why a run ends early.
@@ -89,6 +88,17 @@ impl<C: Cluster> Player<C> {
             skipped: None,
             steps: 0,
         }
+    }
+
+    /// Returns the timeline since the last `clear`. If the script stops in the middle of an exchange, a note says so.
+    fn finish(mut self) -> Timeline {
+        let undelivered = self.in_transit.iter().filter(|envelope| envelope.id.is_some()).count();
+        if undelivered > 0 && self.timeline.violation().is_none() {
+            let text = format!("Messages still in transit: {undelivered}. Add `settle` to deliver them");
+            self.draw(Event::Note { node: None, text });
+        }
+        self.timeline.start_at(self.first_drawn);
+        self.timeline
     }
 
     fn execute(&mut self, command: &Command) -> Result<(), Stop> {

@@ -213,7 +213,10 @@ impl ProtocolName {
         let found = Self::ALL.into_iter().find(|(_, name, _)| words == ["protocol", name]);
         found.map(|(protocol, _, title)| (protocol, title)).ok_or_else(|| {
             let names = Self::ALL.map(|(_, name, _)| name).join(", ");
-            format!("expected `protocol NAME` as the first command, where NAME is one of {names}")
+            match words {
+                ["protocol", name] => format!("there is no protocol `{name}`; expected one of {names}"),
+                _ => format!("expected `protocol NAME` as the first command, where NAME is one of {names}"),
+            }
         })
     }
 

@@ -26,6 +26,8 @@ pub(super) struct Sites<P: Protocol> {
     objectors: BTreeSet<NodeId>,
     /// The outcome at each node that has decided.
     decided: BTreeMap<NodeId, Outcome>,
+    /// What the script calls each node.
+    names: BTreeMap<NodeId, String>,
     headings: BTreeMap<NodeId, String>,
 }
 
@@ -34,9 +36,7 @@ pub(super) struct Routed<M> {
     from: Role,
     to: Role,
     msg: M,
-    /// The message is not about the script's transaction. A restarted coordinator of Paxos Commit has each ID aborted
-    /// that it had reserved, and a reader must not take that for the transaction's outcome.
-    is_about_unused_id: bool,
+    label: String,
 }
 
 /// One state machine and its log.
@@ -54,9 +54,9 @@ struct Site<P: Protocol> {
 
 type SiteTurn<P> = Turn<Routed<<P as Protocol>::Msg>>;
 
-impl<M: Label> Label for Routed<M> {
+impl<M> Label for Routed<M> {
     fn label(&self) -> String {
-        if self.is_about_unused_id { format!("{} for an unused ID", self.msg.label()) } else { self.msg.label() }
+        self.label.clone()
     }
 }
 
@@ -71,6 +71,7 @@ impl<P: Protocol<Msg: CommitLabel>> Sites<P> {
             txn: None,
             objectors: BTreeSet::new(),
             decided: BTreeMap::new(),
+            names: script.nodes.iter().map(|node| (node.id, node.name.clone())).collect(),
             headings: script.nodes.iter().map(|node| (node.id, node.heading())).collect(),
         };
 
@@ -93,7 +94,7 @@ impl<P: Protocol<Msg: CommitLabel>> Sites<P> {
         let participants = self.sites.keys().filter(|at| at.role == Role::Participant);
         let branches = participants.map(|at| Branch { node: at.node, body: Bytes::from_static(b"work") }).collect();
         self.txn = Some(txn);
-        turn.record(Event::Note { node: Some(at.node), text: "a client commits".to_owned() });
+        turn.record(Event::Note { node: Some(at.node), text: "a client asks to commit".to_owned() });
         self.step(at, Input::Commit(commit::Request { txn, branches }), turn);
         Ok(())
     }
@@ -129,7 +130,7 @@ impl<P: Protocol<Msg: CommitLabel>> Sites<P> {
             match effect {
                 Effect::Persist(write) => self.site(at).unsynced.push(write),
                 Effect::Send { txn, to, msg, .. } => {
-                    let routed = Routed { from: at.role, to: to.role, msg, is_about_unused_id: Some(txn) != self.txn };
+                    let routed = Routed { from: at.role, to: to.role, label: self.label(txn, &msg), msg };
                     turn.send(at.node, to.node, routed);
                 }
                 Effect::Resource { op, .. } => responses.push(self.call_resource(at.node, op, turn)),
@@ -143,6 +144,13 @@ impl<P: Protocol<Msg: CommitLabel>> Sites<P> {
         for response in responses {
             self.step(at, Input::Resource(response), turn);
         }
+    }
+
+    fn label(&self, txn: TxnId, msg: &P::Msg) -> String {
+        let label = msg.label_with_names(|node| self.names.get(&node).cloned().unwrap_or_default());
+        // A restarted coordinator of Paxos Commit has each ID aborted that it had reserved. A reader must not take that
+        // for the outcome of the script's transaction.
+        if Some(txn) == self.txn { label } else { format!("{label} for an unused ID") }
     }
 
     fn call_resource(&mut self, node: NodeId, op: ResourceOp, turn: &mut SiteTurn<P>) -> ResourceResponse {

@@ -108,7 +108,7 @@ pub(super) enum LabelKind {
     Note,
     /// A note across all lanes.
     Caption,
-    /// A change of the network, across all lanes.
+    /// The start of a partition, across all lanes.
     Network,
     Violation,
 }
@@ -369,10 +369,12 @@ impl<'a> Layout<'a> {
     /// Begins a line between each two neighbouring lanes that cannot reach each other.
     fn partition(&mut self, sets: &[Vec<NodeId>]) {
         self.end_walls(self.bottom() + GAP + 2);
-        self.band(LabelKind::Network, &self.timeline.describe_network(sets));
+        let text = self.timeline.describe_network(sets);
         if sets.len() <= 1 {
+            self.band(LabelKind::Caption, &text);
             return;
         }
+        self.band(LabelKind::Network, &text);
         let set_of = |node: &NodeId| sets.iter().position(|set| set.contains(node));
         let mut lanes = Vec::from_iter(self.lanes.iter().map(|(node, lane)| (lane.x, set_of(node))));
         lanes.sort_unstable();

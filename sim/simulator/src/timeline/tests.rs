@@ -1,6 +1,6 @@
 //! Tests of shortening, printing and drawing a timeline.
 
-use super::layout::{Fate, arrange};
+use super::layout::{Fate, LabelKind, arrange};
 use super::*;
 
 fn timeline(events: Vec<Event>) -> Timeline {
@@ -89,6 +89,16 @@ fn labels_never_overlap_or_leave_the_picture_and_arrows_descend() {
         assert!(other.is_none(), "{label:?} overlaps {other:?}");
     }
     assert!(picture.arrows.iter().all(|arrow| arrow.from.y < arrow.to.y));
+}
+
+#[test]
+fn a_partition_is_drawn_as_a_fault_and_its_end_is_not() {
+    let is_fault = |sets| {
+        let picture = arrange(&timeline(vec![Event::Partition(sets)]));
+        picture.labels.iter().any(|label| label.kind == LabelKind::Network)
+    };
+    assert!(is_fault(vec![vec![NodeId(1)], vec![NodeId(2)]]));
+    assert!(!is_fault(vec![vec![NodeId(1), NodeId(2)]]));
 }
 
 #[test]

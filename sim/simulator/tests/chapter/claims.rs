@@ -109,7 +109,12 @@ fn only_raft_rejects_a_candidate_with_an_older_log() {
         .shows(&["node 2 sends pre-vote rejected", "node 2 sends Suffix(#2 x)", "node 3 forces to disk: #2 x"])
         .never("is leader");
     Run::named("paxos-stale-candidate").shows(&["node 3 receives Suffix(#1 x)", "node 3 is leader"]);
-    Run::named("zab-stale-candidate").shows(&["node 3 receives History(#1 x)", "node 3 is leader"]);
+    Run::named("zab-stale-candidate").shows(&[
+        "node 3 receives ACK-E(#1 in e1, committed #1)",
+        "node 3 receives History(#1 x)",
+        "node 3 decides: commit #1 x",
+        "node 3 is leader",
+    ]);
 }
 
 #[test]
@@ -135,7 +140,9 @@ fn each_commit_protocol_commits_without_failures() {
         .shows(&["coordinator c forces to disk: commit", "coordinator c sends COMMIT"])
         .shows(&both);
     Run::named("three-phase-success")
+        .shows(&["coordinator c a client asks to commit", "coordinator c forces to disk: begun"])
         .shows(&["participant p2 forces to disk: pre-committed", "coordinator c decides"])
+        .never("forces to disk: commit")
         .shows(&both);
     Run::named("paxos-commit-success").shows(&both).never("coordinator c forces").never("acceptor a3");
 }
@@ -166,6 +173,15 @@ fn the_other_protocols_decide_without_their_coordinator() {
             "coordinator c restarts",
         ]);
     }
+}
+
+#[test]
+fn a_promise_of_paxos_commit_names_the_participants_whose_votes_the_acceptor_has() {
+    Run::named("paxos-commit-crash").shows(&[
+        "acceptor a1 sends 1b(b1, prepared: p1, p2)",
+        "acceptor a2 sends 1b(b1, prepared: p1, p2)",
+        "acceptor a3 sends 1b(b1, prepared: p1)",
+    ]);
 }
 
 #[test]

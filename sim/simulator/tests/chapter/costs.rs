@@ -7,7 +7,7 @@ use triune_simulator::timeline::{Event, Timeline};
 
 use crate::{assert_current, script};
 
-const COLUMNS: [&str; 3] = ["messages", "forced writes", "message delays"];
+const COLUMNS: [&str; 3] = ["messages", "forced writes to decide", "message delays"];
 const STYLE: &str = "<style>
   svg { --paper: #fff; --ink: #1f2328; --dim: #59636e; --bar: #3b82c4 }
   @media (prefers-color-scheme: dark) { svg { --paper: #161b22; --ink: #e6edf3; --dim: #a3adb8; --bar: #58a6ff } }
@@ -48,29 +48,29 @@ fn the_plot_of_atomic_commit_is_current() {
         let costs = protocols.map(|(title, name)| {
             let text = script("two-phase-success").replace("two-phase", name);
             let run = scenario::run_script(&text.replace("participants 2", &format!("participants {n}"))).unwrap();
-            (title, cost(&run, "a client commits", |decisions| decisions[decisions.len() - 1]))
+            (title, cost(&run, "a client asks to commit", |decisions| decisions[decisions.len() - 1]))
         });
-        // The formulas of `txn/docs/commit-costs.md`, which another test measures in another way.
-        let formulas = [[4 * n, 2 * n + 1, 3], [5 * n, 2 * n + 1, 5], [5 * n, 2 * n + 2, 5], [4 * n + 2, n + 2, 4]];
+        // The formulas of `txn/docs/commit-costs.md`, which another test measures in another way. Its 2N+1 forced
+        // writes of 2PC include the participants' N commit records, which follow the decision.
+        let formulas = [[4 * n, n + 1, 3], [5 * n, 2 * n + 1, 5], [5 * n, 2 * n + 2, 5], [4 * n + 2, n + 2, 4]];
         assert_eq!(costs.map(|(_, cost)| cost), formulas);
         (format!("{n} participants"), Vec::from(costs))
     });
     assert_current("commit-costs.svg", &plot("The cost of one atomic commit without failures", &groups));
 }
 
-/// Counts the messages and forced writes after the note `start`, and the delays until the decision that `goal` picks.
+/// Counts from the note `start` on: all messages, the forced writes before the first decision, and the delays until the
+/// decision that `goal` picks.
 fn cost(run: &Timeline, start: &str, goal: fn(&[u64]) -> u64) -> Cost {
     let first = run.events.iter().position(|(_, event)| matches!(event, Event::Note { text, .. } if text == start));
     let events = &run.events[first.unwrap()..];
-    let count = |is_counted: fn(&Event) -> bool| events.iter().filter(|(_, event)| is_counted(event)).count() as u64;
+    let messages = events.iter().filter(|(_, event)| matches!(event, Event::Send { .. }));
+    let undecided = events.iter().take_while(|(_, event)| !matches!(event, Event::Decision { .. }));
+    let writes = undecided.filter(|(_, event)| matches!(event, Event::ForcedWrite { .. }));
     // In a scenario, each message takes one millisecond and nothing else takes time.
     let decisions = events.iter().filter(|(_, event)| matches!(event, Event::Decision { .. }));
     let delays = Vec::from_iter(decisions.map(|(at, _)| at.since(events[0].0).as_millis()));
-    [
-        count(|event| matches!(event, Event::Send { .. })),
-        count(|event| matches!(event, Event::ForcedWrite { .. })),
-        goal(&delays),
-    ]
+    [messages.count() as u64, writes.count() as u64, goal(&delays)]
 }
 
 /// Draws a bar for each protocol and column. Each column has its own scale, which starts at 0.

@@ -7,7 +7,11 @@ use triune_simulator::scenario::{self, Error};
 fn a_mistake_is_reported_with_its_line_and_what_is_expected() {
     let cases = [
         ("", "line 1: expected `protocol NAME` as the first command, where NAME is one of raft, paxos, zab, two-phase"),
-        ("# a comment\n\nprotocol vr", "line 3: expected `protocol NAME`"),
+        (
+            "# a comment\n\nprotocol vr",
+            "line 3: there is no protocol `vr`; expected one of raft, paxos, zab, two-phase",
+        ),
+        ("protocol", "line 1: expected `protocol NAME`"),
         ("protocol raft\nnodes 0", "line 2: expected `nodes N`, where N is from 1 to 7"),
         ("protocol e3pc\nnodes 3", "line 2: expected `participants N`"),
         ("protocol raft\nsettle\nnodes 3", "line 3: `nodes` may appear only once, at the start"),
@@ -50,9 +54,37 @@ fn a_run_that_is_too_long_is_an_error() {
 fn a_scenario_is_found_by_its_name_or_its_path() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/raft-write.txt");
     assert_eq!(scenario::run(path).unwrap(), scenario::run("raft-write").unwrap());
-    let error = scenario::run("raft-wirte").unwrap_err();
-    assert!(matches!(error, Error::Unknown { .. }) && error.to_string().contains("raft-write"), "{error}");
-    assert!(scenario::list().all(|(_, summary)| !summary.is_empty()), "a scenario begins with its summary");
+}
+
+#[test]
+fn an_unknown_name_is_answered_with_the_nearest_one_if_that_is_similar() {
+    let cases = [
+        ("raft-wirte", "Did you mean `raft-write`? "),
+        ("zab-crash", "Did you mean `zab-leader-crash`? "),
+        ("my.txt", ""),
+    ];
+    for (name, suggestion) in cases {
+        let expected =
+            format!("`{name}` is neither a file nor a scenario. {suggestion}`scripts/simulate scenario` lists them");
+        assert_eq!(scenario::run(name).unwrap_err().to_string(), expected);
+    }
+}
+
+/// A reader who changes a script keeps its title, and may get another outcome.
+#[test]
+fn each_scenario_has_a_title_that_names_no_outcome() {
+    for (name, summary) in scenario::list() {
+        let outcomes = ["commits", "abort", "decide", "wait", "elected", "deleted"];
+        assert!(!summary.is_empty() && !outcomes.iter().any(|word| summary.contains(word)), "{name}: {summary:?}");
+    }
+}
+
+#[test]
+fn a_script_that_ends_with_messages_in_transit_is_told_to_settle() {
+    let text = |script: &str| scenario::run_script(script).unwrap().to_string();
+    let unfinished = text("protocol two-phase\nbegin");
+    assert!(unfinished.ends_with("Messages still in transit: 2. Add `settle` to deliver them\n"), "{unfinished}");
+    assert!(!text("protocol two-phase\nbegin\nsettle").contains("in transit"));
 }
 
 /// Only 3PC may end in a violation, and only in that of atomicity. Any other is a bug in a protocol or in the player.

@@ -144,7 +144,7 @@ impl CommitLabel for paxos_commit::Msg {
             Self::Phase1b { ballot, prepared, .. } if prepared.is_empty() => format!("1b(b{}, no votes)", ballot.round),
             Self::Phase1b { ballot, prepared, .. } => {
                 let names = Vec::from_iter(prepared.iter().copied().map(name));
-                format!("1b(b{}, prepared: {})", ballot.round, names.join(", "))
+                format!("1b(b{}, prepared: {})", ballot.round, names.join(" and "))
             }
             Self::Phase2a { ballot, outcome: value, .. } => format!("2a(b{}, {})", ballot.round, outcome(*value)),
             Self::Phase2b { ballot, .. } => format!("2b(b{})", ballot.round),

@@ -178,8 +178,8 @@ fn the_other_protocols_decide_without_their_coordinator() {
 #[test]
 fn a_promise_of_paxos_commit_names_the_participants_whose_votes_the_acceptor_has() {
     Run::named("paxos-commit-crash").shows(&[
-        "acceptor a1 sends 1b(b1, prepared: p1, p2)",
-        "acceptor a2 sends 1b(b1, prepared: p1, p2)",
+        "acceptor a1 sends 1b(b1, prepared: p1 and p2)",
+        "acceptor a2 sends 1b(b1, prepared: p1 and p2)",
         "acceptor a3 sends 1b(b1, prepared: p1)",
     ]);
 }

@@ -26,8 +26,28 @@ struct Hunt {
     seeds: Vec<u64>,
     /// Only the violations that begin with this count. Other checkers may notice the bug in earlier seeds.
     checker: &'static str,
-    /// The first violation that counts must contain this.
-    symptom: &'static str,
+    /// What the first violation that counts must say.
+    symptom: Symptom,
+}
+
+/// A requirement on the first line of a violation.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "member"), expect(dead_code, reason = "only the bugs of members have symptoms"))]
+enum Symptom {
+    Any,
+    StartsWith(&'static str),
+    Contains(&'static str),
+}
+
+impl Symptom {
+    fn matches(self, violation: &str) -> bool {
+        let line = violation.lines().next().unwrap_or_default();
+        match self {
+            Self::Any => true,
+            Self::StartsWith(text) => line.starts_with(text),
+            Self::Contains(text) => line.contains(text),
+        }
+    }
 }
 
 impl Options {
@@ -40,7 +60,6 @@ impl Options {
         }
         hunts.retain(|hunt| self.names.is_empty() || self.names.contains(&hunt.name));
 
-        search::silence_panics();
         let mut failed = 0;
         for hunt in &hunts {
             let result = hunt.run();
@@ -54,9 +73,10 @@ impl Options {
 
 impl Hunt {
     /// A hunt in which any violation counts.
-    fn new(name: String, with_bug: impl World + 'static, without_bug: impl World + 'static, seeds_max: u64) -> Self {
+    fn new(name: String, with_bug: impl World + 'static, without_bug: impl World + 'static) -> Self {
+        let seeds_max = with_bug.seeds_for_bug().expect("the world has a bug");
         let (with_bug, without_bug) = (Box::new(with_bug), Box::new(without_bug));
-        Self { name, with_bug, without_bug, seeds: (1..=seeds_max).collect(), checker: "", symptom: "" }
+        Self { name, with_bug, without_bug, seeds: (1..=seeds_max).collect(), checker: "", symptom: Symptom::Any }
     }
 
     /// Returns the command that shows the bug, and its violation.
@@ -67,8 +87,8 @@ impl Hunt {
         };
         let command = format!("{command} --seed {seed}\n      ");
         let headline = headline(&violation);
-        if !violation.contains(self.symptom) {
-            return Err(format!("{command} expected `{}`, found: {headline}", self.symptom));
+        if !self.symptom.matches(&violation) {
+            return Err(format!("{command} expected {:?}, found: {headline}", self.symptom));
         }
         match self.without_bug.run(seed) {
             Ok(_) => Ok(format!("{command} {headline}")),
@@ -90,10 +110,9 @@ impl Hunt {
 
 fn consensus_hunts() -> impl Iterator<Item = Hunt> {
     triune_consensus::Mutant::ALL.iter().map(|mutant| {
-        let spec = mutant.spec();
-        let protocol = Consensus::from_str(spec.protocol, false).expect("each bug names its protocol");
+        let protocol = Consensus::from_str(mutant.spec().protocol, false).expect("each bug names its protocol");
         let world = |mutant| consensus::Options::new(protocol, mutant);
-        Hunt::new(mutant.name(), world(Some(*mutant)), world(None), spec.seeds_max)
+        Hunt::new(mutant.name(), world(Some(*mutant)), world(None))
     })
 }
 
@@ -101,7 +120,7 @@ fn commit_hunts() -> impl Iterator<Item = Hunt> {
     triune_txn::commit::Mutant::ALL.into_iter().flat_map(|mutant| {
         kinds_with(mutant).iter().map(move |kind| {
             let world = |mutant| commit::Options::new(*kind, mutant);
-            Hunt::new(name_of(&mutant), world(Some(mutant)), world(None), 2_000)
+            Hunt::new(name_of(&mutant), world(Some(mutant)), world(None))
         })
     })
 }
@@ -119,8 +138,13 @@ fn kinds_with(mutant: triune_txn::commit::Mutant) -> &'static [Kind] {
         Mutant::RejectionNotForced | Mutant::RedoForgottenBeforeFlush => &[PresumedAbort],
         Mutant::ForgottenBeforeAcks => &[PresumedAbort, PaxosCommit],
         Mutant::VoteAfterPromise => &[PaxosCommit, FasterPaxosCommit],
-        // The others are in code that the four protocols share.
-        _ => &[PresumedAbort, ThreePhase, E3pc, PaxosCommit],
+        Mutant::LatePrepareJoins
+        | Mutant::VoteChangedAfterTimeout
+        | Mutant::VoteBeforeDurable
+        | Mutant::VoteCountedTwice
+        | Mutant::RedoOutOfOrder => &[PresumedAbort, ThreePhase, E3pc, PaxosCommit],
+        // The enum is `non_exhaustive`, so the compiler cannot report a new bug.
+        unlisted => panic!("list the protocols that must show {unlisted:?}"),
     }
 }
 
@@ -129,18 +153,20 @@ fn member_hunts() -> impl Iterator<Item = Hunt> {
     use crate::member::{self, Mutant};
 
     let hunt = |protocol, mutant| {
-        let (seeds_max, symptom) = match mutant {
-            Mutant::HintEndsLease | Mutant::LeaseOutlastsPromise => (40, "while an earlier lease lasts"),
-            Mutant::ReplicaIdReused | Mutant::EraseBeforeDurable => (400, "has returned after it was erased"),
-            Mutant::DecisionForgottenEarly => (2_000, "across groups"),
-            Mutant::NoReceipts => (40, "twice"),
-            Mutant::BackupWithoutFreeze => (400, "restored on"),
-            Mutant::NoStamps => (200, "Kafka transaction"),
-            Mutant::CutByLogTime => (400, "the cut is no instant"),
+        let symptom = match mutant {
+            Mutant::HintEndsLease | Mutant::LeaseOutlastsPromise => Symptom::Contains("while an earlier lease lasts"),
+            Mutant::ReplicaIdReused | Mutant::EraseBeforeDurable => {
+                Symptom::Contains("has returned after it was erased")
+            }
+            Mutant::DecisionForgottenEarly => Symptom::StartsWith("across groups"),
+            Mutant::NoReceipts => Symptom::Contains("twice"),
+            Mutant::BackupWithoutFreeze => Symptom::StartsWith("restored on"),
+            Mutant::NoStamps => Symptom::StartsWith("Kafka transaction"),
+            Mutant::CutByLogTime => Symptom::StartsWith("the cut is no instant"),
         };
         let with_bug = member::Options::with_mutant(protocol, mutant);
         let without_bug = with_bug.without_mutant();
-        let mut hunt = Hunt { symptom, ..Hunt::new(name_of(&mutant), with_bug, without_bug, seeds_max) };
+        let mut hunt = Hunt { symptom, ..Hunt::new(name_of(&mutant), with_bug, without_bug) };
         match mutant {
             // These seeds have more members than replicas, so that groups move.
             Mutant::ReplicaIdReused | Mutant::EraseBeforeDurable => hunt.seeds.retain(|seed| seed % 4 == 3),

@@ -78,6 +78,13 @@ impl<S> Recording<S> {
         }
     }
 
+    /// Leaves the events that are `is_hidden` out of every picture.
+    pub(crate) fn hide(&mut self, is_hidden: impl Fn(&Event) -> bool) {
+        for (_, _, scope) in self.events.iter_mut().filter(|(_, event, _)| is_hidden(event)) {
+            *scope = Scope::NEVER;
+        }
+    }
+
     /// Records a fault. `lane_of` maps the nodes that it names to their lanes.
     ///
     /// The world itself reports crashes and restarts, which have other causes too.
@@ -180,10 +187,17 @@ impl<S> Recording<S> {
     }
 }
 
-/// Returns the first line of a violation, without the prefixes that assertions give it.
+/// Returns the first line of a violation, [without its prefixes](without_prefixes).
 pub(crate) fn headline(violation: &str) -> &str {
-    let line = violation.lines().next().unwrap_or_default();
-    line.trim_start_matches("assertion `left == right` failed: ").trim_start_matches("violation: ")
+    without_prefixes(violation).lines().next().unwrap_or_default()
+}
+
+/// Removes what an assertion puts before its message, and the number that a check has in its source file, such as `R6`.
+pub(crate) fn without_prefixes(violation: &str) -> &str {
+    let prefixes = ["assertion `left == right` failed: ", "assertion `left != right` failed: ", "violation: "];
+    let text = prefixes.iter().fold(violation, |text, prefix| text.trim_start_matches(prefix));
+    let is_number = |word: &str| word.strip_prefix(char::is_uppercase).is_some_and(|rest| rest.parse::<u8>().is_ok());
+    text.split_once(": ").filter(|(word, _)| is_number(word)).map_or(text, |(_, message)| message)
 }
 
 /// Describes a partition that does not divide the nodes into sets.

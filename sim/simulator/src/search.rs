@@ -9,40 +9,43 @@ use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, panic, thread};
+use std::{fs, thread};
 
-use clap::Args;
+use clap::{Args, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use triune_sim::{Plan, Summary};
 
 use crate::error::Error;
+use crate::recording::without_prefixes;
 use crate::timeline::Timeline;
 use crate::world::World;
 
 /// How a user starts this program.
 pub(crate) const PROGRAM: &str = "scripts/simulate";
+/// More threads than this only exhaust the machine.
+const THREADS_MAX: i64 = 1_024;
 
 #[derive(Args)]
 #[group(skip)]
 #[command(next_help_heading = "Search")]
 pub(crate) struct Options {
-    /// First seed
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    seed: u64,
-    /// Number of seeds [default: 1, or no limit with --budget]
+    /// First seed [default: 1]
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
+    /// Number of seeds [default: 1; no limit with --budget; enough to find the bug with --mutant and no --seed]
     #[arg(long, value_name = "N")]
     seeds: Option<NonZeroU64>,
     /// Start no seed after this time, such as `90s` or `10m`
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     budget: Option<Duration>,
     /// Number of threads; does not affect the results [default: one for each core]
-    #[arg(long, value_name = "N")]
-    threads: Option<NonZeroUsize>,
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=THREADS_MAX))]
+    threads: Option<u16>,
     /// Print every event of the seed that fails, or else of the first seed
     #[arg(long)]
     trace: bool,
     /// Draw the steps that lead to the violation, or else the beginning of the first seed
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE.svg", value_parser = svg_path)]
     svg: Option<PathBuf>,
     /// Number of events in the picture
     #[arg(long, value_name = "N", default_value = "80", requires = "svg")]
@@ -51,27 +54,40 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn run(&self, world: &impl World) -> Result<(), Error> {
-        let summary = self.search(world);
-        let seed = summary.failure.as_ref().map_or(self.seed, |failure| failure.seed);
-        // The search has already printed where a failing seed panics.
-        silence_panics();
+        world.check_options()?;
+        let plan = self.plan(world)?;
+        let summary = self.search(&plan, world);
+        let seed = summary.failure.as_ref().map_or(plan.first_seed, |failure| failure.seed);
         if self.trace {
             print(world.trace(seed).join("\n"));
         }
+        let verdict = report(&summary, world);
         if let Some(path) = &self.svg {
             let title = format!("{} --seed {seed}", world.arguments());
             write_svg(&Timeline { title, ..world.timeline(seed, self.rows.get()) }, path)?;
         }
-        report(&summary, world)
+        verdict
     }
 
-    fn search(&self, world: &impl World) -> Summary {
-        let seeds_default = if self.budget.is_some() { u64::MAX } else { 1 };
-        let seeds = self.seeds.map_or(seeds_default, NonZeroU64::get);
+    fn plan(&self, world: &impl World) -> Result<Plan, Error> {
+        let first_seed = self.seed.unwrap_or(1);
+        let seeds_left = u64::MAX - first_seed;
+        let seeds = match self.seeds {
+            Some(seeds) => seeds.get(),
+            None if self.budget.is_some() => seeds_left.max(1),
+            None if self.seed.is_some() => 1,
+            None => world.seeds_for_bug().unwrap_or(1),
+        };
+        if seeds > seeds_left {
+            return Err(Error::SeedTooLarge);
+        }
         let replay = format!("{PROGRAM} {} --seed {{seed}}", world.arguments());
-        let plan = Plan { first_seed: self.seed, seeds, steps_max: 0, replay };
-        let progress = Progress::new(seeds, self.budget);
-        plan.run_on_threads(self.threads.map_or_else(cores, NonZeroUsize::get), self.budget, |seed| {
+        Ok(Plan { first_seed, seeds, steps_max: 0, replay })
+    }
+
+    fn search(&self, plan: &Plan, world: &impl World) -> Summary {
+        let progress = Progress::new(plan.seeds, self.budget);
+        plan.run_on_threads(self.threads.map_or_else(cores, usize::from), self.budget, |seed| {
             let result = world.run(seed);
             progress.count_seed();
             result
@@ -82,9 +98,10 @@ impl Options {
 /// Prints the result of a search, and fails if a seed has failed or a required event has never occurred.
 fn report(summary: &Summary, world: &impl World) -> Result<(), Error> {
     let Summary { seeds, steps, faults, hash, next_seed, counters, failure } = summary;
-    print(format!("{seeds} seeds passed, {steps} steps, {faults} faults, next seed {next_seed}, trace {hash}"));
+    let passed = if *seeds == 1 { "1 seed".to_owned() } else { format!("{seeds} seeds") };
+    print(format!("{passed} passed, {steps} steps, {faults} faults, next seed {next_seed}, trace {hash}"));
     if let Some(failure) = failure {
-        print(format!("\nseed {} fails: {}\n", failure.seed, failure.message.trim_end()));
+        print(format!("\nseed {} fails: {}\n", failure.seed, without_prefixes(failure.message.trim_end())));
         print(format!("replay: {} --trace", failure.replay));
         print(format!("draw:   {} --svg seed-{}.svg", failure.replay, failure.seed));
         return Err(Error::CheckFailed);
@@ -92,15 +109,24 @@ fn report(summary: &Summary, world: &impl World) -> Result<(), Error> {
     for (name, count) in counters.iter() {
         print(format!("{count:>10}  {name}"));
     }
-    if let Err(missing) = counters.require(&world.required_events(*seeds)) {
+    if let Some(seeds_max) = world.seeds_for_bug() {
+        print(format!("\nthe injected bug was not found in {passed}; finding it can take {seeds_max} seeds"));
+    } else if let Err(missing) = counters.require(&world.required_events(*seeds)) {
         print(format!("\nthe simulation no longer reaches all that it must test in {seeds} seeds; {missing}"));
         return Err(Error::CheckFailed);
     }
     Ok(())
 }
 
+/// Parses the name of a picture. Its extension keeps a slip from overwriting another file, such as a script.
+pub(crate) fn svg_path(name: &str) -> Result<PathBuf, &'static str> {
+    if name.ends_with(".svg") { Ok(name.into()) } else { Err("the name must end in `.svg`") }
+}
+
 pub(crate) fn write_svg(timeline: &Timeline, path: &Path) -> Result<(), Error> {
-    fs::write(path, timeline.to_svg()).map_err(|source| Error::Write { path: path.to_owned(), source })
+    fs::write(path, timeline.to_svg()).map_err(|source| Error::Write { path: path.to_owned(), source })?;
+    print(format!("wrote {}", path.display()));
+    Ok(())
 }
 
 pub(crate) fn print(text: impl Display) {
@@ -110,10 +136,6 @@ pub(crate) fn print(text: impl Display) {
 
 pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
-}
-
-pub(crate) fn silence_panics() {
-    panic::set_hook(Box::new(|_| ()));
 }
 
 /// A bar that is full when the seeds or the time run out. It disappears when it is dropped.

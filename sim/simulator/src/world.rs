@@ -1,11 +1,15 @@
 //! What a search needs of a simulation, and what the three simulations share.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::cell::Cell;
 use std::fmt::Debug;
-use std::panic::{self, AssertUnwindSafe};
+use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
+use std::sync::Once;
 
 use clap::ValueEnum;
 use triune_sim::SeedRun;
 
+use crate::error::Error;
 use crate::timeline::Timeline;
 
 /// A simulation with all its parameters except the seed.
@@ -15,6 +19,12 @@ use crate::timeline::Timeline;
 pub(crate) trait World: Sync {
     /// The arguments of the program that select this world.
     fn arguments(&self) -> String;
+
+    /// Rejects options that would have no effect.
+    fn check_options(&self) -> Result<(), Error>;
+
+    /// The number of seeds within which a search must find the injected bug, if there is one.
+    fn seeds_for_bug(&self) -> Option<u64>;
 
     /// Runs one seed. The error describes a violation, or any other panic.
     fn run(&self, seed: u64) -> Result<SeedRun, String>;
@@ -41,13 +51,37 @@ pub(crate) enum Consensus {
 }
 
 /// Runs a seed, and turns a panic into its violation.
+///
+/// Most checks are assertions, so a panic is a result and is not printed. The violation ends with its location.
 pub(crate) fn catch(run: impl FnOnce() -> Result<SeedRun, String>) -> Result<SeedRun, String> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| if IS_IN_SEED.get() { PANIC.set(describe(info)) } else { print(info) }));
+    });
+
+    IS_IN_SEED.set(true);
     // After a panic, callers only read the record of the run.
-    panic::catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|payload| {
-        let text = payload.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        Err(text.unwrap_or("a panic without a message").to_owned())
-    })
+    let result = panic::catch_unwind(AssertUnwindSafe(run));
+    IS_IN_SEED.set(false);
+    result.unwrap_or_else(|_| Err(PANIC.take()))
+}
+
+thread_local! {
+    static IS_IN_SEED: Cell<bool> = const { Cell::new(false) };
+    /// The description of the last panic in a seed.
+    static PANIC: Cell<String> = const { Cell::new(String::new()) };
+}
+
+/// Includes a backtrace if `RUST_BACKTRACE` asks for one.
+fn describe(info: &PanicHookInfo<'_>) -> String {
+    let mut lines = vec![info.payload_as_str().unwrap_or("a panic without a message").to_owned()];
+    lines.extend(info.location().map(|location| format!("detected at {}:{}", location.file(), location.line())));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        lines.push(backtrace.to_string());
+    }
+    lines.join("\n")
 }
 
 /// The name of a variant on the command line, such as `power-loss-of-all`.

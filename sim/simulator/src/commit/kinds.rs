@@ -10,7 +10,8 @@ use triune_txn::commit::{Config, Heuristic, Outcome, Presumption, Role};
 pub enum Kind {
     /// Two-phase commit without a presumption; each seed draws the optimizations
     PresumedNothing,
-    /// Two-phase commit in which a transaction without a record has aborted
+    /// Two-phase commit in which a transaction without a record has aborted; also called `two-phase`
+    #[value(alias = "two-phase")]
     PresumedAbort,
     /// Two-phase commit in which a transaction without a record has committed
     PresumedCommit,

@@ -31,12 +31,16 @@ use triune_txn::two_phase::TwoPhase;
 pub(crate) use self::kinds::Kind;
 use self::recorder::Recorder;
 use self::world::Simulation;
+use crate::error::Error;
 use crate::labels::CommitLabel;
 use crate::timeline::Timeline;
 use crate::world::{World, catch, name_of};
 
 /// The default number of steps under faults.
 const STEPS: u64 = 3_000;
+/// A search must find each injected bug within this many seeds.
+#[cfg(feature = "mutants")]
+const SEEDS_FOR_BUG: u64 = 2_000;
 
 #[derive(Args)]
 #[group(skip)]
@@ -82,6 +86,25 @@ impl World for Options {
         #[cfg(feature = "mutants")]
         words.extend(self.mutant.map(|mutant| format!("--mutant {}", name_of(&mutant))));
         words.join(" ")
+    }
+
+    fn check_options(&self) -> Result<(), Error> {
+        #[cfg(feature = "mutants")]
+        if let Some(mutant @ Mutant::VoteAfterPromise) = self.mutant
+            && !matches!(self.kind, Kind::PaxosCommit | Kind::FasterPaxosCommit)
+        {
+            let protocol = "paxos-commit and faster-paxos-commit";
+            return Err(Error::OtherProtocol { mutant: name_of(&mutant), protocol });
+        }
+        Ok(())
+    }
+
+    fn seeds_for_bug(&self) -> Option<u64> {
+        #[cfg(feature = "mutants")]
+        if self.mutant.is_some() {
+            return Some(SEEDS_FOR_BUG);
+        }
+        None
     }
 
     fn run(&self, seed: u64) -> Result<SeedRun, String> {

@@ -17,7 +17,6 @@ use triune_consensus::zab::Zab;
 use triune_sim::{FaultClass, SeedRun};
 
 use self::recorder::Recorder;
-#[cfg(feature = "mutants")]
 use crate::error::Error;
 use crate::labels::Vocabulary;
 use crate::timeline::Timeline;
@@ -48,17 +47,6 @@ impl Options {
         Self { protocol, steps: STEPS, faults: None, mutant }
     }
 
-    /// Rejects a bug of another protocol, which would have no effect.
-    #[cfg(feature = "mutants")]
-    pub(crate) fn check_mutant(&self) -> Result<(), Error> {
-        match self.mutant.map(|mutant| (mutant.name(), mutant.spec().protocol)) {
-            Some((mutant, protocol)) if protocol != name_of(&self.protocol) => {
-                Err(Error::OtherProtocol { mutant, protocol })
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn plan(&self) -> Plan {
         Plan {
             faults: self.faults.clone(),
@@ -82,6 +70,22 @@ impl World for Options {
         #[cfg(feature = "mutants")]
         words.extend(self.mutant.map(|mutant| format!("--mutant {}", mutant.name())));
         words.join(" ")
+    }
+
+    fn check_options(&self) -> Result<(), Error> {
+        #[cfg(feature = "mutants")]
+        if let Some(mutant) = self.mutant.filter(|mutant| mutant.spec().protocol != name_of(&self.protocol)) {
+            return Err(Error::OtherProtocol { mutant: mutant.name(), protocol: mutant.spec().protocol });
+        }
+        Ok(())
+    }
+
+    fn seeds_for_bug(&self) -> Option<u64> {
+        #[cfg(feature = "mutants")]
+        if let Some(mutant) = self.mutant {
+            return Some(mutant.spec().seeds_max);
+        }
+        None
     }
 
     fn run(&self, seed: u64) -> Result<SeedRun, String> {

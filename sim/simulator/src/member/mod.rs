@@ -43,7 +43,6 @@ pub(crate) use self::mutant::Mutant;
 use self::plan::{Plan, Workload};
 use self::recorder::Recorder;
 use self::world::Simulation;
-#[cfg(feature = "mutants")]
 use crate::error::Error;
 use crate::timeline::Timeline;
 use crate::world::{Consensus, World, catch, name_of};
@@ -77,16 +76,6 @@ impl Options {
     pub(crate) fn without_mutant(&self) -> Self {
         let workload = self.mutant.map_or(self.workload, Mutant::sound_workload);
         Self { workload, steps: Some(self.plan().steps), mutant: None, ..*self }
-    }
-
-    /// Rejects a bug of another protocol, which would have no effect.
-    pub(crate) fn check_mutant(&self) -> Result<(), Error> {
-        match self.mutant {
-            Some(mutant @ Mutant::LeaseOutlastsPromise) if self.protocol != Consensus::Raft => {
-                Err(Error::OtherProtocol { mutant: name_of(&mutant), protocol: "raft" })
-            }
-            _ => Ok(()),
-        }
     }
 }
 
@@ -124,6 +113,21 @@ impl World for Options {
         words.extend(self.steps.map(|steps| format!("--steps {steps}")));
         words.extend(self.mutant.map(|mutant| format!("--mutant {}", name_of(&mutant))));
         words.join(" ")
+    }
+
+    fn check_options(&self) -> Result<(), Error> {
+        match self.mutant {
+            #[cfg(feature = "mutants")]
+            Some(mutant @ Mutant::LeaseOutlastsPromise) if self.protocol != Consensus::Raft => {
+                Err(Error::OtherProtocol { mutant: name_of(&mutant), protocol: "raft" })
+            }
+            _ if self.placed && self.plan().workload.has_only_slots() => Err(Error::AlwaysPlaced),
+            _ => Ok(()),
+        }
+    }
+
+    fn seeds_for_bug(&self) -> Option<u64> {
+        self.mutant.map(Mutant::seeds_max)
     }
 
     fn run(&self, seed: u64) -> Result<SeedRun, String> {

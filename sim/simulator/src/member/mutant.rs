@@ -49,6 +49,16 @@ impl Mutant {
         }
     }
 
+    /// The number of seeds within which a search must find it.
+    pub const fn seeds_max(self) -> u64 {
+        match self {
+            Self::HintEndsLease | Self::LeaseOutlastsPromise | Self::NoReceipts => 40,
+            Self::NoStamps => 200,
+            Self::ReplicaIdReused | Self::EraseBeforeDurable | Self::BackupWithoutFreeze | Self::CutByLogTime => 400,
+            Self::DecisionForgottenEarly => 2_000,
+        }
+    }
+
     /// Its switch, if that is in the consensus protocol.
     #[cfg(feature = "mutants")]
     pub const fn of_replicas(self, protocol: Consensus) -> Option<triune_consensus::Mutant> {

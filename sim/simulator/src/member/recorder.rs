@@ -2,7 +2,7 @@
 //! member leads which groups. Messages without entries are left out, and so is the cluster that a restore starts.
 //!
 //! An entry is named after the operations that it decodes to. Its subjects are its group and, if it is a phase of a
-//! transaction across groups, that transaction.
+//! transaction across groups, that transaction. The picture of a transaction leaves out how its entries are replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +41,10 @@ pub struct Recorder {
     logs: BTreeMap<(usize, GroupId, Index), Entry>,
     /// The highest index that any member has applied.
     applied: BTreeMap<GroupId, Index>,
+    /// The groups that have prepared each transaction.
+    prepared: BTreeMap<u64, BTreeSet<GroupId>>,
+    /// The transactions whose decision group 0 has, at the highest index that any member has applied.
+    decided: BTreeSet<u64>,
     /// Whether each group has first finished a transaction with a commit, or with an abort.
     outcomes: BTreeMap<u64, BTreeMap<GroupId, bool>>,
     /// The last transaction that one group has committed and another has aborted.
@@ -65,8 +69,8 @@ enum Action {
 
 impl Recorder {
     pub fn new(protocol: Consensus) -> Self {
-        let (recording, lanes, led, frames, logs, applied, outcomes) = Default::default();
-        Self { protocol, recording, lanes, led, frames, logs, applied, outcomes, torn: None }
+        let (recording, lanes, led, frames, logs, applied, prepared, decided, outcomes) = Default::default();
+        Self { protocol, recording, lanes, led, frames, logs, applied, prepared, decided, outcomes, torn: None }
     }
 
     pub fn started(&mut self, at: Nanos, n: usize, node: &Node) {
@@ -100,7 +104,6 @@ impl Recorder {
         self.logs.extend(batch.entries.iter().map(|entry| ((n, group, entry.position.index), entry.clone())));
     }
 
-    /// Forced writes are not shown in the picture of a transaction, where they would hide its few decisions.
     pub fn synced(&mut self, at: Nanos, n: usize, batches: &[StreamBatch]) {
         for batch in batches.iter().filter(|batch| !batch.entries.is_empty()) {
             let group = GroupId(batch.stream.0);
@@ -118,7 +121,7 @@ impl Recorder {
         let id = MessageId(self.frames.len() as u64);
         self.frames.insert((to, frame.as_ptr()), (id, frame.clone()));
         let label = format!("{group:?} {label}");
-        let scope = about(group, &Vec::from_iter(entries.iter().flat_map(actions)));
+        let scope = Scope::About(vec![Subject::Group(group)]);
         self.recording.push(at, Event::Send { id, from: lane(n), to, label }, scope);
     }
 
@@ -135,33 +138,97 @@ impl Recorder {
             let known = self.applied.entry(group).or_default();
             let indexes = known.0 + 1..=position.index.0;
             *known = position.index.max(*known);
-            for index in indexes {
-                let Some(entry) = self.logs.get(&(n, group, Index(index))) else { continue };
-                for action in actions(entry) {
-                    let label = format!("{group:?} #{index}: {}", action.describe());
-                    let scope = about(group, std::slice::from_ref(&action));
-                    self.recording.push(at, Event::Decision { node: lane(n), label }, scope);
-                    if let Action::Finish(finish) = action {
-                        self.finished(group, finish);
+            for index in indexes.clone() {
+                for action in self.logs.get(&(n, group, Index(index))).map(actions).unwrap_or_default() {
+                    // Group 0 rejects a decision that comes too late.
+                    if let Action::Decide(id) = action
+                        && has_decision(member, id)
+                    {
+                        self.decided.insert(id);
                     }
+                    self.record_action(at, n, (group, index), &action);
                 }
+            }
+            if group == FIRST_GROUP && !indexes.is_empty() {
+                self.record_forgotten(at, n, member);
             }
         }
     }
 
     /// A failure is about a torn transaction, or else about the group that its violation names, or else about all.
-    pub fn into_timeline(mut self, end: Nanos, violation: Option<String>, rows: usize) -> Timeline {
-        let Some(violation) = violation else { return self.recording.beginning(rows, |_| true) };
-        let words = Vec::from_iter(violation.lines().take(1).flat_map(|line| line.split([' ', ',', ':'])));
-        let named = words.windows(2).find_map(|pair| pair[1].parse().ok().filter(|_| pair[0] == "group"));
-        let subject = self.torn.map(Subject::Transaction).or(named.map(|group| Subject::Group(GroupId(group))));
-        if let Some(id) = self.torn {
-            let verb = |has_committed: &bool| if *has_committed { "committed" } else { "aborted" };
-            let outcomes = self.outcomes[&id].iter().map(|(group, outcome)| format!("{} in {group:?}", verb(outcome)));
-            let text = format!("{} is {}", name(id), Vec::from_iter(outcomes).join(", "));
-            self.recording.push(end, Event::Note { node: None, text }, Scope::Always);
+    pub fn into_timeline(self, end: Nanos, violation: Option<String>, rows: usize) -> Timeline {
+        let mut legend = "Each lane is a member. A group, such as g0, is a replicated log, and #1 is its first entry. \
+            An entry is drawn at the member that applies it first."
+            .to_owned();
+        let mut timeline = match (violation, self.torn) {
+            (None, _) => self.recording.beginning(rows, |_| true),
+            (Some(violation), Some(id)) => {
+                legend += &format!(" {} is a transaction across groups, and g0 stores its decision.", name(id));
+                self.torn_transaction(id, end, &violation, rows)
+            }
+            (Some(violation), None) => {
+                let words = Vec::from_iter(violation.lines().take(1).flat_map(|line| line.split([' ', ',', ':'])));
+                let named = words.windows(2).find_map(|pair| pair[1].parse().ok().filter(|_| pair[0] == "group"));
+                let subject = named.map(|group| Subject::Group(GroupId(group)));
+                self.recording.failure(end, &violation, rows, |shown| subject.is_none_or(|subject| subject == *shown))
+            }
+        };
+        let start = timeline.events.first().map_or(end, |(at, _)| *at);
+        timeline.events.insert(0, (start, Event::Note { node: None, text: legend }));
+        timeline
+    }
+
+    fn torn_transaction(mut self, id: u64, end: Nanos, violation: &str, rows: usize) -> Timeline {
+        let verb = |has_committed: &bool| if *has_committed { "committed" } else { "aborted" };
+        let outcomes = self.outcomes[&id].iter().map(|(group, outcome)| format!("{} in {group:?}", verb(outcome)));
+        let text = format!("{} is {}", name(id), Vec::from_iter(outcomes).join(", "));
+        self.recording.push(end, Event::Note { node: None, text }, Scope::Always);
+        self.recording.hide(|event| matches!(event, Event::Role { .. }));
+        self.recording.failure(end, violation, rows, |shown| *shown == Subject::Transaction(id))
+    }
+
+    fn record_action(&mut self, at: Nanos, n: usize, (group, index): (GroupId, u64), action: &Action) {
+        let label = format!("{group:?} #{index}: {}", self.describe(action));
+        let transactions = action.transactions().iter().copied().map(Subject::Transaction);
+        let scope = Scope::About(transactions.chain([Subject::Group(group)]).collect());
+        self.recording.push(at, Event::Decision { node: lane(n), label }, scope);
+        match action {
+            Action::Prepare(id) => _ = self.prepared.entry(*id).or_default().insert(group),
+            Action::Finish(finish) => self.finished(group, *finish),
+            _ => {}
         }
-        self.recording.failure(end, &violation, rows, |shown| subject.is_none_or(|subject| subject == *shown))
+    }
+
+    fn describe(&self, action: &Action) -> String {
+        match action {
+            Action::Prepare(id) => format!("prepare {}", name(*id)),
+            Action::Decide(id) if self.decided.contains(id) => format!("decide to commit {}", name(*id)),
+            Action::Decide(id) => format!("reject the commit of {}", name(*id)),
+            Action::Finish(finish) => {
+                let (verb, reason) = match (finish.succeeded, finish.is_from_coordinator) {
+                    (Some(_), true) => ("commit", "the coordinator says so"),
+                    (None, true) => ("abort", "the coordinator says so"),
+                    (Some(_), false) => ("commit", "g0 has the decision"),
+                    (None, false) => ("abort", "g0 has no decision after the deadline"),
+                };
+                format!("{verb} {}, because {reason}", name(finish.id))
+            }
+            Action::Finished(group, _) => format!("{group:?} has finished"),
+            Action::Other(text) => text.clone(),
+        }
+    }
+
+    /// Records the decisions that group 0 no longer has, and the groups that still need them.
+    fn record_forgotten(&mut self, at: Nanos, n: usize, member: &Member) {
+        for id in self.decided.extract_if(.., |id| !has_decision(member, *id)) {
+            let has_finished = |group| self.outcomes.get(&id).is_some_and(|outcomes| outcomes.contains_key(group));
+            let waiting = self.prepared.get(&id).into_iter().flatten().filter(|group| !has_finished(*group));
+            let waiting = waiting.map(|group| format!("{group:?}")).reduce(|list, group| format!("{list}, {group}"));
+            let mut text = format!("g0 forgets the decision to commit {}", name(id));
+            text.extend(waiting.map(|groups| format!(", which is still prepared in {groups}")));
+            let scope = Scope::About(vec![Subject::Transaction(id), Subject::Group(FIRST_GROUP)]);
+            self.recording.note(at, lane(n), text, scope);
+        }
     }
 
     /// Only a group's first finish has an effect.
@@ -193,20 +260,6 @@ impl Recorder {
 }
 
 impl Action {
-    fn describe(&self) -> String {
-        match self {
-            Self::Prepare(id) => format!("prepare {}", name(*id)),
-            Self::Decide(id) => format!("decide {}", name(*id)),
-            Self::Finish(finish) => {
-                let verb = if finish.succeeded.is_some() { "commit" } else { "abort" };
-                let author = if finish.is_from_coordinator { "coordinator" } else { "recovery" };
-                format!("{verb} {} ({author})", name(finish.id))
-            }
-            Self::Finished(group, _) => format!("{group:?} has finished"),
-            Self::Other(text) => text.clone(),
-        }
-    }
-
     fn transactions(&self) -> &[u64] {
         match self {
             Self::Prepare(id) | Self::Decide(id) | Self::Finish(cache::Finish { id, .. }) => std::slice::from_ref(id),
@@ -253,9 +306,10 @@ fn actions(entry: &Entry) -> Vec<Action> {
     actions
 }
 
-fn about(group: GroupId, actions: &[Action]) -> Scope<Subject> {
-    let transactions = actions.iter().flat_map(Action::transactions).copied().map(Subject::Transaction);
-    Scope::About(transactions.chain([Subject::Group(group)]).collect())
+/// Whether group 0 at this member has the record of a commit. The store shows its records only in its debug output.
+fn has_decision(member: &Member, id: u64) -> bool {
+    let decisions = member.store::<cache::CacheDecisions>();
+    format!("{decisions:?}").contains(&format!("{id}: Record {{"))
 }
 
 /// Abbreviates the random ID of a transaction.

@@ -282,7 +282,10 @@ impl SpanningClients {
         };
         counters.hit("GET beside transactions across groups");
         let checked = self.history.saw(value, count_min);
-        checked.map(|()| true).map_err(|what| format!("across groups: GET: {what}: {received:?} after {count_min}"))
+        checked.map(|()| true).map_err(|what| {
+            let reply = if value == 0 { "nil".to_owned() } else { value.to_string() };
+            format!("across groups: {what}: GET returned {reply} after {count_min} was written")
+        })
     }
 
     pub fn closed(&mut self, socket: Socket) {

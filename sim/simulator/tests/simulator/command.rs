@@ -10,7 +10,7 @@ fn one_seed_prints_the_same_trace_twice() {
         for kind in ["timeout", "message", "send", "write", "apply", "role", "propose"] {
             assert!(first.lines().any(|line| line.split_whitespace().nth(2) == Some(kind)), "no {kind} in\n{first}");
         }
-        assert!(first.contains("1 seeds passed, ") && first.contains("  writes acknowledged"), "{first}");
+        assert!(first.contains("1 seed passed, ") && first.contains("  writes acknowledged"), "{first}");
     }
     assert!(passes("commit presumed-abort --steps 100 --trace").contains(" Participant Message {"));
 }
@@ -40,6 +40,9 @@ fn only_the_named_faults_are_injected() {
 fn a_seed_of_each_world_is_drawn() {
     for (world, labels) in [
         ("consensus raft --steps 100", ["RequestVote", "leader in t1"]),
+        ("consensus raft --steps 100", ["vote granted", "term 1, vote for "]),
+        ("consensus paxos --steps 100", ["Prepare", "promised b1."]),
+        ("consensus zab --steps 100", ["NEWEPOCH", "acceptedEpoch 1, currentEpoch 0"]),
         ("commit presumed-abort --steps 100", ["PREPARE", "client submits"]),
         ("member raft --seed 10 --workload restore --steps 100", ["leader of g0", "g0 #1"]),
     ] {
@@ -53,8 +56,25 @@ fn a_seed_of_each_world_is_drawn() {
 fn scenarios_are_listed_printed_and_drawn() {
     assert!(passes("scenario").lines().any(|line| line.starts_with("raft-election ")));
     assert!(passes("scenario raft-election").contains("RequestVote"));
-    passes("scenario raft-election --svg scenario.svg");
+    assert_eq!(passes("scenario raft-election --svg scenario.svg"), "wrote scenario.svg\n");
     assert!(take_picture("scenario.svg").contains("RequestVote"));
+}
+
+#[test]
+fn a_scenario_with_a_violation_is_drawn_and_exits_with_1() {
+    let run = simulate("scenario three-phase-partition --svg violation.svg");
+    assert!(run.code == Some(1) && run.stderr.starts_with("violation: "), "{run:?}");
+    assert!(take_picture("violation.svg").contains("Violation: "));
+}
+
+#[test]
+fn two_phase_commit_has_the_name_that_scenarios_use() {
+    assert_eq!(passes("commit two-phase --steps 100"), passes("commit presumed-abort --steps 100"));
+}
+
+#[test]
+fn the_last_seed_runs() {
+    assert!(passes("consensus raft --steps 100 --seed 18446744073709551614").starts_with("1 seed passed, "));
 }
 
 #[test]
@@ -65,6 +85,14 @@ fn wrong_arguments_exit_with_2_and_list_the_valid_values() {
         ("consensus raft --seeds 0", "--seeds"),
         ("scenario earthquake", "raft-election"),
         ("commit e3pc --steps 1 --svg no/such/directory.svg", "cannot write"),
+        ("commit e3pc --svg script.txt", "must end in `.svg`"),
+        ("scenario raft-election --svg script.txt", "must end in `.svg`"),
+        ("consensus raft --seed 18446744073709551615", "must be below"),
+        ("consensus raft --seed 18446744073709551615 --budget 1s", "must be below"),
+        ("consensus raft --seed 18446744073709551614 --seeds 2", "must be below"),
+        ("consensus raft --threads 1025", "1..=1024"),
+        ("member raft --placed --workload slots", "no effect"),
+        ("paxos-election", "`scripts/simulate scenario paxos-election`"),
         ("", "consensus"),
     ] {
         let run = simulate(arguments);

@@ -24,6 +24,7 @@ struct Run {
 fn simulate(arguments: &str) -> Run {
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune-simulator"));
     command.args(arguments.split_whitespace()).current_dir(env!("CARGO_TARGET_TMPDIR")).stdin(Stdio::null());
+    command.env("RUST_BACKTRACE", "0");
     let output = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Run { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }

@@ -9,8 +9,9 @@ use crate::{CONSENSUS, passes, simulate, take_picture};
 
 #[test]
 fn a_violation_exits_with_1_and_its_commands_replay_and_draw_it() {
-    let found = simulate("consensus raft --seeds 3000 --mutant commit-older-term");
-    assert_eq!(found.code, Some(1), "{found:?}");
+    let found = simulate("consensus raft --mutant commit-older-term");
+    assert!(found.code == Some(1) && found.stderr.is_empty(), "{found:?}");
+    assert!(found.stdout.contains("detected at consensus/src/invariants/raft.rs:"), "{found:?}");
     let message = found.stdout.lines().find(|line| line.contains(" fails: ")).unwrap();
     let command = |heading| {
         let line = found.stdout.lines().find_map(|line| line.strip_prefix(heading)).unwrap();
@@ -21,7 +22,51 @@ fn a_violation_exits_with_1_and_its_commands_replay_and_draw_it() {
         assert!(again.code == Some(1) && again.stdout.contains(message), "{again:?}");
     }
     let picture = take_picture(command("draw:").rsplit(' ').next().unwrap());
-    assert!(picture.contains("R6: committed an older term"), "{picture}");
+    assert!(picture.contains("Violation: committed an older term"), "{picture}");
+}
+
+#[test]
+fn a_search_says_that_it_has_not_found_its_bug() {
+    let printed = passes("consensus raft --mutant commit-older-term --seed 1");
+    assert!(printed.contains("the injected bug was not found in 1 seed;"), "{printed}");
+}
+
+#[test]
+fn the_picture_of_a_commit_from_an_older_term_shows_the_entry_that_lacks_a_quorum() {
+    let text = text_of_failure("consensus raft --mutant commit-older-term --seed 4", "older-term.svg");
+    for label in [
+        "term 13, vote for 1",
+        "AppendEntries(t13, #267 no-op)",
+        "#267 no-op of t13",
+        "n1 commits #266 of t12 in t13",
+        "#267, is on the disk of n3.",
+    ] {
+        assert!(text.contains(label), "no `{label}` in {text}");
+    }
+}
+
+#[test]
+fn the_picture_of_a_torn_transaction_shows_its_forgotten_decision_and_no_replication() {
+    let text = text_of_failure("member raft --mutant decision-forgotten-early --seed 9", "torn.svg");
+    for label in [
+        "T69f8 is a transaction across groups",
+        "decide to commit T69f8",
+        "g0 forgets the decision to commit T69f8, which is still prepared in g2001",
+        "abort T69f8, because g0 has no decision",
+        "GET returned nil after 1 was written",
+    ] {
+        assert!(text.contains(label), "no `{label}` in {text}");
+    }
+    assert!(!text.contains("AppendEntries") && !text.contains("leader of"), "{text}");
+}
+
+/// Draws a seed that fails, and returns the words of its picture without markup and line breaks.
+fn text_of_failure(arguments: &str, file: &str) -> String {
+    let run = simulate(&format!("{arguments} --svg {file}"));
+    assert_eq!(run.code, Some(1), "{run:?}");
+    let picture = take_picture(file);
+    let texts = picture.split('<').filter_map(|element| Some(element.split_once('>')?.1));
+    Vec::from_iter(texts.flat_map(str::split_whitespace)).join(" ")
 }
 
 #[test]
@@ -31,11 +76,13 @@ fn the_search_for_one_bug_names_its_seed() {
 }
 
 #[test]
-fn an_unknown_bug_and_one_of_another_protocol_are_rejected() {
+fn an_unknown_bug_and_options_without_effect_are_rejected() {
     for arguments in [
         "consensus raft --mutant no-such",
         "consensus zab --mutant no-log-match",
         "member zab --mutant lease-outlasts-promise",
+        "commit presumed-abort --mutant vote-after-promise",
+        "member raft --placed --mutant no-receipts",
         "mutants no-such",
     ] {
         assert_eq!(simulate(arguments).code, Some(2), "{arguments}");

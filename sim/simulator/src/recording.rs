@@ -79,6 +79,7 @@ impl<S> Recording<S> {
     }
 
     /// Leaves the events that are `is_hidden` out of every picture.
+    #[cfg(feature = "member")]
     pub(crate) fn hide(&mut self, is_hidden: impl Fn(&Event) -> bool) {
         for (_, _, scope) in self.events.iter_mut().filter(|(_, event, _)| is_hidden(event)) {
             *scope = Scope::NEVER;

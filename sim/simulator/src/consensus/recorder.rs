@@ -103,8 +103,9 @@ impl<P: Vocabulary> Recorder<P> {
         let (older, term, holders) = (P::epoch(older), P::epoch(epoch), holders.as_deref().unwrap_or("no node"));
         let text = format!(
             "{leader:?} commits #{} of {older} in {term}, before a quorum has acknowledged any entry of {term}. The \
-             first of these, #{}, is on the disk of {holders}. Raft forbids this, because a later leader can overwrite \
-             an older term's entry even if a quorum has it (figure 8 of the Raft paper).",
+             first of these, #{}, is on the disk of {holders} (a seed's quorums need not be majorities). Raft forbids \
+             this commit: a later leader can overwrite an older term's entry even if a quorum has it (figure 8 of the \
+             Raft paper).",
             commit.0, own.0
         );
         Some(([commit, own], text))

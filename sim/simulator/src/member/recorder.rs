@@ -115,7 +115,7 @@ impl Recorder {
 
     pub fn sent(&mut self, at: Nanos, n: usize, to: NodeId, channel: Channel, frame: &Bytes) {
         let (Some(&to), Channel::Log) = (self.lanes.get(&to), channel) else { return };
-        let Some((group, label, entries)) = self.decode(frame).filter(|(.., entries)| !entries.is_empty()) else {
+        let Some((group, label, _)) = self.decode(frame).filter(|(.., entries)| !entries.is_empty()) else {
             return;
         };
         let id = MessageId(self.frames.len() as u64);

@@ -39,7 +39,7 @@ fn the_picture_of_a_commit_from_an_older_term_shows_the_entry_that_lacks_a_quoru
         "AppendEntries(t13, #267 no-op)",
         "#267 no-op of t13",
         "n1 commits #266 of t12 in t13",
-        "#267, is on the disk of n3.",
+        "#267, is on the disk of n1, n3 (",
     ] {
         assert!(text.contains(label), "no `{label}` in {text}");
     }

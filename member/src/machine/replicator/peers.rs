@@ -152,10 +152,9 @@ impl Replicator {
         if let Some(bytes) = status.spare_memory_bytes {
             turn.queues.frontend.push_back(ToFrontend::SpareMemory(from, bytes));
         }
-        if let Some(bytes) = spare_bytes
-            && previous.is_none_or(|previous| previous.spare_bytes != spare_bytes)
-        {
-            turn.queues.frontend.push_back(ToFrontend::SpareBytes(from, bytes));
+        if previous.is_none_or(|previous| previous.spare_bytes != spare_bytes) {
+            // A disk of unknown size reports 0 while it is full, and nothing afterwards. That must replace the 0.
+            turn.queues.frontend.push_back(ToFrontend::SpareBytes(from, spare_bytes.unwrap_or(u64::MAX)));
         }
         if !replicas.is_empty() {
             self.on_peer_progress(turn.now, from, &replicas);

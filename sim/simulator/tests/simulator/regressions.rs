@@ -52,6 +52,12 @@ fn a_standby_keeps_the_initial_voters_across_a_restart() {
     passes("member raft --workload restore --steps 4000 --seed 20261231910036");
 }
 
+/// A member is removed, and the only one that can take its group has had a full disk of unknown size.
+#[test]
+fn a_disk_that_was_full_takes_groups_again() {
+    passes("member raft --seed 8510143");
+}
+
 /// Runs seeds that were found before the simulation had the features that [`Plan::is_pinned`] disables.
 fn assert_pinned<S: Subject>(seeds: &[u64]) {
     let plan = Plan { is_pinned: true, ..Plan::of(5_000) };

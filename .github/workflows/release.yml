@@ -38,6 +38,7 @@ jobs:
           wheel=$(scripts/wheel "${archive%.tar.gz}")
           mkdir out
           cp "$archive" "$archive.sha256" "$wheel" out
+          cp "${archive%.tar.gz}/sbom.cdx.json" "out/$(basename "$archive" .tar.gz).cdx.json"
           echo "UNPACKED=${archive%.tar.gz}" >>"$GITHUB_ENV"
       - name: Test the wheel in a clean environment
         run: |
@@ -61,8 +62,32 @@ jobs:
           name: ${{ matrix.runner }}
           path: out
 
-  draft:
+  # A job of its own, so that the build scripts of dependencies never run with the permission to sign.
+  provenance:
     needs: build
+    runs-on: ubuntu-latest
+    permissions:
+      id-token: write
+      attestations: write
+      artifact-metadata: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: out
+          merge-multiple: true
+      - name: Sign the SLSA provenance of every file
+        id: attest
+        uses: actions/attest@v4
+        with:
+          subject-path: out/*
+      - run: cp "${{ steps.attest.outputs.bundle-path }}" provenance.sigstore.json
+      - uses: actions/upload-artifact@v4
+        with:
+          name: provenance
+          path: provenance.sigstore.json
+
+  draft:
+    needs: provenance
     if: github.ref_type == 'tag'
     runs-on: ubuntu-latest
     permissions:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -83,6 +84,17 @@ def test_wheel(release, tmp_path):
 
     probe = "triune", "dev", "--", "python", ROOT / "tests/deploy/probe.py"
     assert sh(*probe, cwd=tmp_path, env={"PATH": str(environment / "bin")}).count("replies") == 3
+
+
+def test_sbom(release):
+    sbom = json.loads((release / "sbom.cdx.json").read_text())
+    assert sbom["metadata"]["component"]["version"] == sh(release / "triune", "--version").split()[1]
+    listed = {f"{component['name']}-{component['version']}" for component in sbom["components"]}
+    # The location of a panic names the directory of its crate.
+    paths = re.findall(rb"/registry/src/[\w.-]+/([\w.+-]+)/", (release / "triune").read_bytes())
+    linked = {path.decode() for path in paths}
+    assert len(linked) > 50
+    assert linked <= listed
 
 
 def test_systemd_unit(release, tmp_path):

@@ -52,11 +52,6 @@ impl Mutant {
         }
         name
     }
-
-    /// The mutant of that name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
-    }
 }
 
 known_bugs! {

@@ -59,7 +59,8 @@ impl App for History {
     }
 
     fn snapshot(&self) -> impl FnOnce() -> Bytes + Send + 'static {
-        let (numbers, probe) = (self.numbers.clone(), Arc::clone(&self.probe));
+        let numbers = self.numbers.clone();
+        let probe = Arc::clone(&self.probe);
         move || {
             let hook = probe.hook.lock().unwrap().take();
             if let Some(hook) = hook {

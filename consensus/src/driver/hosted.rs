@@ -452,7 +452,8 @@ mod tests {
         let opened = Opened::<Raft, _>::recover(Arc::clone(&disk), config(Start::Join), Stateless).unwrap();
         let directory = Arc::new(opened.directory);
         let (jobs, _never_read) = mpsc::channel();
-        let (calls, role) = (Arc::new(Calls::new()), watch::Sender::new(None));
+        let calls = Arc::new(Calls::new());
+        let role = watch::Sender::new(None);
         let mut router = Router::<Raft, Stateless> { calls, role, directory: Arc::downgrade(&directory), jobs };
 
         router.output(ReplicaOutput::LogLost);

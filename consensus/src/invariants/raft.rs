@@ -139,11 +139,8 @@ impl Watch<Raft> for RaftWatch {
     }
 
     fn commits(&mut self, _: NodeId, replica: &Raft, after: &State, _: &impl Cluster<Raft>) {
-        assert_eq!(
-            replica.epoch_at(after.commit),
-            Some(after.epoch),
-            "R6: committed an older term's entry by counting replicas"
-        );
+        let own = replica.epoch_at(after.commit) == Some(after.epoch);
+        assert!(own, "R6: committed an older term's entry by counting replicas");
     }
 
     fn check_leader(&self, node: NodeId, replica: &Raft, cluster: &impl Cluster<Raft>) {

@@ -54,11 +54,31 @@ pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epo
     Some(Epoch(n << RANK_BITS | rank)).filter(|ballot| config_of(*ballot) == config)
 }
 
-/// Formats a ballot as configuration.n.rank.
+/// The parts of a ballot, for reports and pictures. They are displayed as `configuration.n.rank`.
 #[cfg(feature = "check")]
-pub(super) fn text(ballot: Epoch) -> String {
-    let n = (ballot.0 >> RANK_BITS) & ((1 << N_BITS) - 1);
-    format!("{}.{n}.{}", config_of(ballot), ballot.0 & ((1 << RANK_BITS) - 1))
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BallotParts {
+    /// The number of the configuration, from 1. It is 0 only in ballot zero.
+    pub configuration: u64,
+    /// The ballot's number within that configuration. It is 0 in the ground ballot, which has no proposer.
+    pub n: u64,
+    /// The proposer's position among the sorted voters, from 0.
+    pub rank: u64,
+}
+
+#[cfg(feature = "check")]
+impl From<Epoch> for BallotParts {
+    fn from(ballot: Epoch) -> Self {
+        let n = (ballot.0 >> RANK_BITS) & ((1 << N_BITS) - 1);
+        Self { configuration: config_of(ballot), n, rank: ballot.0 & CEILING_RANK }
+    }
+}
+
+#[cfg(feature = "check")]
+impl std::fmt::Display for BallotParts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}.{}", self.configuration, self.n, self.rank)
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use triune_storage::{Epoch, Index, IoSeq, Position};
 use triune_transport::NodeId;
 
 use super::hard_state::HardState;
-use super::{Paxos, ballot};
+use super::{BallotParts, Paxos};
 use crate::parts::has_bug;
 use crate::{Configuration, Role};
 
@@ -120,10 +120,10 @@ impl Paxos {
         format!(
             "{:?} promised={} accepted={} leader={leader} last={}@{} decided={} applied={}",
             self.visible_role(),
-            ballot::text(self.promised),
-            ballot::text(self.accepted),
+            BallotParts::from(self.promised),
+            BallotParts::from(self.accepted),
             self.log.last().index.0,
-            ballot::text(self.log.last().epoch),
+            BallotParts::from(self.log.last().epoch),
             self.decided.0,
             self.apply.applied().0
         )

@@ -79,6 +79,8 @@ mod wire;
 use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
+#[cfg(feature = "check")]
+pub use self::ballot::BallotParts;
 pub(crate) use self::ballot::ceiling;
 #[cfg(feature = "check")]
 pub use self::check::PaxosState;

@@ -111,7 +111,8 @@ impl Follower {
 
     /// The leader's state of `journal` at `index` arrives whole.
     fn receive(&mut self, journal: &Journal, index: Index) {
-        let (state, config) = (journal.snapshot()(), Configuration::of([LEADER, NodeId(2), ME]));
+        let state = journal.snapshot()();
+        let config = Configuration::of([LEADER, NodeId(2), ME]);
         let position = Position { epoch: TERM, index };
         let descriptor = SnapshotDescriptor { position, config, config_index: Index::ZERO };
         let meta = SnapshotMeta { descriptor, bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
@@ -121,7 +122,8 @@ impl Follower {
 
     /// Wins the election after `term`, and commits the barrier with the help of `LEADER`.
     fn lead_after(&mut self, term: Epoch) {
-        let (prev, commit) = (self.replica.view().last, self.replica.view().commit);
+        let prev = self.replica.view().last;
+        let commit = self.replica.view().commit;
         self.inject(&RaftMsg::Append { term, prev, commit, matched: commit, entries: Vec::new() });
         self.inject(&RaftMsg::TimeoutNow { term });
         self.inject(&RaftMsg::VoteReply { term: term.next(), granted: true });

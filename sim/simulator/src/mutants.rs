@@ -75,7 +75,8 @@ impl Hunt {
     /// A hunt in which any violation counts.
     fn new(name: String, with_bug: impl World + 'static, without_bug: impl World + 'static) -> Self {
         let seeds_max = with_bug.seeds_for_bug().expect("the world has a bug");
-        let (with_bug, without_bug) = (Box::new(with_bug), Box::new(without_bug));
+        let with_bug = Box::new(with_bug);
+        let without_bug = Box::new(without_bug);
         Self { name, with_bug, without_bug, seeds: (1..=seeds_max).collect(), checker: "", symptom: Symptom::Any }
     }
 

@@ -154,7 +154,9 @@ impl<S> Recording<S> {
         let arrived: BTreeSet<MessageId> = arrivals.collect();
         let end = self.events.last().map_or(Nanos::ZERO, |(at, ..)| *at);
 
-        let (mut events, mut messages, mut first) = (Vec::new(), BTreeSet::new(), None);
+        let mut events = Vec::new();
+        let mut messages = BTreeSet::new();
+        let mut first = None;
         for (at, event, scope) in self.events {
             match (&event, scope) {
                 (Event::Receive(id), _) if messages.contains(id) => {}

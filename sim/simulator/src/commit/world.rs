@@ -393,7 +393,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
         if let Some(lines) = &mut self.lines {
             lines.push(format!("{:?} {:?} {role:?} {input:?}", self.now, member.id));
         }
-        let (id, kind) = (member.id, kind_of(&input));
+        let id = member.id;
+        let kind = kind_of(&input);
         let Some(host) = member.host(role) else { return };
         let mut out = std::mem::take(&mut self.out);
         if let Some(recorder) = &mut self.recorder {

@@ -100,7 +100,9 @@ impl<P: Vocabulary> Recorder<P> {
         let own = *self.first_entries.get(&epoch)?;
         let holders = self.disks.iter().filter(|(_, disk)| disk.get(&own) == Some(&epoch));
         let holders = holders.map(|(node, _)| format!("{node:?}")).reduce(|list, node| format!("{list}, {node}"));
-        let (older, term, holders) = (P::epoch(older), P::epoch(epoch), holders.as_deref().unwrap_or("no node"));
+        let older = P::epoch(older);
+        let term = P::epoch(epoch);
+        let holders = holders.as_deref().unwrap_or("no node");
         let text = format!(
             "{leader:?} commits #{} of {older} in {term}, before a quorum has acknowledged any entry of {term}. The \
              first of these, #{}, is on the disk of {holders} (a seed's quorums need not be majorities). Raft forbids \

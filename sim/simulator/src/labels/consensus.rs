@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use triune_consensus::paxos::{Accept, Paxos, PaxosDetail, PaxosMsg};
+use triune_consensus::paxos::{Accept, BallotParts, Paxos, PaxosDetail, PaxosMsg};
 use triune_consensus::raft::{AppendOutcome, Raft, RaftDetail, RaftMsg};
 use triune_consensus::zab::{Zab, ZabDetail, ZabMsg};
 use triune_consensus::{Entry, EntryKind, Epoch, Index, Position, Protocol, Role, View};
@@ -107,10 +107,9 @@ impl Label for RaftMsg {
 impl Vocabulary for Paxos {
     const CANDIDATE: &'static str = "proposer";
 
-    /// The fields of a ballot are described in `consensus/src/paxos/ballot.rs`.
     fn epoch(ballot: Epoch) -> String {
-        let (configuration, round, rank) = (ballot.0 >> 44, (ballot.0 >> 8) & ((1 << 36) - 1), ballot.0 & 0xff);
-        let name = if round == 0 { "b0".to_owned() } else { format!("b{round}.{}", rank + 1) };
+        let BallotParts { configuration, n, rank } = ballot.into();
+        let name = if n == 0 { "b0".to_owned() } else { format!("b{n}.{}", rank + 1) };
         if configuration > 1 { format!("{name}/c{configuration}") } else { name }
     }
 

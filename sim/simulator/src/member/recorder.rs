@@ -306,10 +306,9 @@ fn actions(entry: &Entry) -> Vec<Action> {
     actions
 }
 
-/// Whether group 0 at this member has the record of a commit. The store shows its records only in its debug output.
+/// Whether group 0 at this member has the record of a commit.
 fn has_decision(member: &Member, id: u64) -> bool {
-    let decisions = member.store::<cache::CacheDecisions>();
-    format!("{decisions:?}").contains(&format!("{id}: Record {{"))
+    member.store::<cache::CacheDecisions>().is_some_and(|decisions| decisions.has_record(id))
 }
 
 /// Abbreviates the random ID of a transaction.

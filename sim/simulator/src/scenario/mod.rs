@@ -11,6 +11,9 @@
 //! | `sites` | the nodes of the atomic commit protocols |
 //!
 //! Nothing is random: a script always gives the same timeline.
+//!
+//! A scenario has a clock, so that messages and syncs take time and a picture has a time axis. The scripted tests of
+//! `consensus` and `txn` have none, and instead choose the order of single messages and writes.
 
 mod cluster;
 mod player;

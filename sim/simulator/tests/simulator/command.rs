@@ -83,7 +83,7 @@ fn wrong_arguments_exit_with_2_and_list_the_valid_values() {
         ("consensus viewstamped", "raft"),
         ("consensus raft --faults earthquake", "power-loss-of-all"),
         ("consensus raft --seeds 0", "--seeds"),
-        ("scenario earthquake", "neither a file nor a scenario"),
+        ("scenario earthquake", "`earthquake` is neither a file nor a scenario"),
         ("commit e3pc --steps 1 --svg no/such/directory.svg", "cannot write"),
         ("commit e3pc --svg script.txt", "must end in `.svg`"),
         ("scenario raft-election --svg script.txt", "must end in `.svg`"),

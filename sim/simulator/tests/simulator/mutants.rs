@@ -109,7 +109,7 @@ fn the_page_lists_every_bug_of_consensus() {
 #[test]
 fn every_bug_of_consensus_has_a_name_of_its_own_and_a_protocol() {
     for mutant in Mutant::ALL {
-        assert_eq!(Mutant::named(&mutant.name()), Some(*mutant));
+        assert_eq!(Mutant::ALL.iter().filter(|other| other.name() == mutant.name()).count(), 1, "{mutant:?}");
         assert!(CONSENSUS.contains(&mutant.spec().protocol), "{mutant:?}");
         assert!(mutant.spec().seeds_max > 0, "{mutant:?} has no seed budget");
     }

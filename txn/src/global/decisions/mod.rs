@@ -156,6 +156,14 @@ struct Arguments {
     group: u32,
 }
 
+#[cfg(feature = "testing")]
+impl<V> Decisions<V> {
+    /// Returns whether this member still has the record that the transaction `id` has committed.
+    pub fn has_record(&self, id: u64) -> bool {
+        self.log.records.contains_key(&id)
+    }
+}
+
 impl<V: Voter> Engine for Decisions<V> {
     type Op = DecisionOp;
     type Query = Infallible;

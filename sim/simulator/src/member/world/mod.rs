@@ -350,7 +350,8 @@ impl Simulation {
 
     /// Runs the seed that it was drawn from. The error describes a violation, and what the seed has drawn.
     pub fn play(&mut self, seed: u64) -> Result<SeedRun, String> {
-        let (members, steps) = (self.formed.len(), self.plan.steps);
+        let members = self.formed.len();
+        let steps = self.plan.steps;
         let about = format!(
             "{members} members, {} data groups, {}, {:?}, {:?}",
             self.moves.total,

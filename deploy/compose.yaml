@@ -5,7 +5,7 @@
 
 services:
   triune:
-    image: triune:0.4.0
+    image: triune:0.5.0
     # If you publish Kafka on another port of the host, add: --kafka-advertise 127.0.0.1:PORT
     command: dev --listen-host 0.0.0.0 --insecure
     ports: ["127.0.0.1:2379:2379", "127.0.0.1:6379:6379", "127.0.0.1:8379:8379", "127.0.0.1:9092:9092"]

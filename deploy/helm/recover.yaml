@@ -14,7 +14,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: triune
-      image: triune:0.4.0
+      image: triune:0.5.0
       args: [recover, --force-new-cluster, --data-dir=/data/member]
       resources:          # as in your values
         requests: {cpu: 500m, memory: 2Gi}

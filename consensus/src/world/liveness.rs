@@ -31,6 +31,7 @@ impl<S: Subject> Simulation<S> {
         let net = if self.net.config().sessions { fault_free.session_net() } else { fault_free.datagram_net() };
         self.net.set_config(net);
         self.sync_mean = Nanos::from_micros(200);
+        self.slow_snapshots = false;
         let acked = self.counters.of("writes acknowledged");
         let end = self.now.after(Nanos::from_secs(60));
         self.run_until(|sim| sim.now >= end || sim.has_converged(acked));

@@ -52,10 +52,13 @@ pub use trace::{Observation, TraceEvent};
 
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};
-use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId};
+use crate::{Config, Configuration, Index, Input, Position, QuorumSystem, ReadId, SnapshotEvent};
+
+/// Longer than an election, so that a leader can be replaced, and elected again, while its snapshot is serialized.
+const SLOW_SNAPSHOT_MAX: Nanos = Nanos::from_secs(5);
 
 /// Events that must occur over many seeds, in every protocol.
-const SOMETIMES: [&str; 24] = [
+const SOMETIMES: [&str; 25] = [
     "true crash hints",
     "false crash hints",
     "crashes faked under a lease",
@@ -64,6 +67,7 @@ const SOMETIMES: [&str; 24] = [
     "leader changes",
     "truncations",
     "snapshot installs",
+    "slow snapshots",
     "learners added",
     "promotions",
     "removals",
@@ -197,6 +201,8 @@ enum Event<M> {
     Sync(NodeId, u64),
     /// Delivers the next local input: a response of the member's own disk reader or state machine.
     Local(NodeId, u64),
+    /// Delivers a slow snapshot, which the member's other local inputs have overtaken.
+    Serialized(NodeId, u64, Box<SnapshotEvent>),
     Client,
 }
 
@@ -295,6 +301,8 @@ struct Simulation<S: Subject> {
     client_mean: Nanos,
     /// The mean duration of a sync.
     sync_mean: Nanos,
+    /// Whether a snapshot takes up to [`SLOW_SNAPSHOT_MAX`] to serialize.
+    slow_snapshots: bool,
     /// Whether clients request leadership transfers.
     transfers: bool,
     /// Whether clients request leases.
@@ -354,6 +362,7 @@ impl<S: Subject> Simulation<S> {
             steps: 0,
             client_mean: setup.client_mean,
             sync_mean: setup.sync_mean,
+            slow_snapshots: setup.slow_snapshots,
             transfers: setup.transfers,
             leases: setup.leases,
             fakes_crashes: setup.net.crash_hints == Ppm::ALWAYS,
@@ -474,7 +483,10 @@ impl<S: Subject> Simulation<S> {
                     self.on_arrival(arrival);
                 }
             }
-            Event::Timer(id, incarnation) | Event::Sync(id, incarnation) | Event::Local(id, incarnation) => {
+            Event::Timer(id, incarnation)
+            | Event::Sync(id, incarnation)
+            | Event::Local(id, incarnation)
+            | Event::Serialized(id, incarnation, _) => {
                 let member = self.members.at(id);
                 if member.incarnation == incarnation && member.paused {
                     self.defer(id, event);
@@ -535,13 +547,22 @@ impl<S: Subject> Simulation<S> {
                 self.schedule_member(id);
             }
             Event::Sync(..) => self.on_sync(id),
-            _ => {
-                let member = self.members.at_mut(id);
-                member.locals -= 1;
-                if let Some(input) = member.node.local.pop_front() {
-                    self.step(id, input);
-                }
+            Event::Serialized(_, _, taken) => self.step(id, Input::Snapshot(SnapshotEvent::clone(taken))),
+            _ => self.on_local(id),
+        }
+    }
+
+    fn on_local(&mut self, id: NodeId) {
+        let member = self.members.at_mut(id);
+        member.locals -= 1;
+        match member.node.local.pop_front() {
+            Some(Input::Snapshot(taken @ SnapshotEvent::Taken(_))) if self.slow_snapshots => {
+                self.counters.hit("slow snapshots");
+                let delay = self.rng.span(Nanos::ZERO, SLOW_SNAPSHOT_MAX);
+                self.queue.push(self.now.after(delay), Event::Serialized(id, member.incarnation, Box::new(taken)));
             }
+            Some(input) => self.step(id, input),
+            None => {}
         }
     }
 }

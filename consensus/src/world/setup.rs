@@ -22,6 +22,8 @@ pub(super) struct Setup {
     pub(super) client_mean: Nanos,
     /// The mean duration of a sync.
     pub(super) sync_mean: Nanos,
+    /// Whether a snapshot takes seconds to serialize, while the replica goes on.
+    pub(super) slow_snapshots: bool,
     /// Whether clients request leadership transfers.
     pub(super) transfers: bool,
     /// Whether clients request leases.
@@ -54,6 +56,7 @@ impl Setup {
         let batches = rng.below(4) == 0;
         let crash_hints = one_of(&mut rng.fork("hints"), &[Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS, Ppm::ALWAYS]);
         let crash_hints = if plan.is_pinned { Ppm::NEVER } else { crash_hints };
+        let slow_snapshots = rng.fork("snapshots").below(4) == 0 && !plan.is_pinned;
         let links = if sessions { swarm.session_net() } else { swarm.datagram_net() };
         let net = NetConfig { queue_frames_max, crash_hints, ..links };
         let mut config = draw_config(rng, plan);
@@ -72,6 +75,7 @@ impl Setup {
             config,
             client_mean,
             sync_mean,
+            slow_snapshots,
             transfers: true,
             leases: !plan.is_pinned,
             changes,
@@ -92,6 +96,7 @@ impl Setup {
             config: Config::new(GroupId(0), NodeId(1), 1),
             client_mean: Nanos::from_millis(20),
             sync_mean: Nanos::from_millis(1),
+            slow_snapshots: false,
             transfers: false,
             leases: true,
             changes: false,

@@ -1,5 +1,6 @@
 //! The settings of the cache and its ports.
 
+use std::str::FromStr;
 use std::time::Duration;
 
 use triune_member::limits::REQUEST_BYTES_CEILING;
@@ -8,6 +9,7 @@ use triune_member::settings::{Invalid, Parsed, duration, shared, size};
 
 use crate::model::databases::DATABASES;
 use crate::model::keyspace::{EventClasses, Policy};
+use crate::model::number::parse_size;
 
 triune_member::settings! {
     /// The section `cache` of a configuration file.
@@ -16,7 +18,8 @@ triune_member::settings! {
         cluster_database: u8 = database,
             shared("redis.cluster_database", "redis-cluster-database", "0").named("DATABASE");
         /// Memory limit of the cache: a size or a percentage of --memory-budget; 0 means no limit
-        maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
+        maxmemory: MemoryLimit = MemoryLimit::from_str,
+            shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
         /// Eviction policy: noeviction, allkeys-lru, volatile-lru or another Redis policy. It covers all databases, so an
         /// allkeys policy can evict jobs and locks
         maxmemory_policy: Policy = policy,
@@ -55,7 +58,7 @@ impl Settings {
         database(&self.cluster_database.to_string()).map_err(invalid("redis.cluster_database"))?;
         request_size(&self.request_bytes_max.to_string()).map_err(invalid("cache.request_size_max"))?;
         if let MemoryLimit::Percent(percent) = self.maxmemory {
-            memory_limit(&format!("{percent}%")).map_err(invalid("cache.maxmemory"))?;
+            MemoryLimit::from_str(&format!("{percent}%")).map_err(invalid("cache.maxmemory"))?;
         }
         Ok(())
     }
@@ -71,16 +74,21 @@ impl MemoryLimit {
     }
 }
 
-fn database(text: &str) -> Parsed<u8> {
-    text.parse().ok().filter(|db| *db < DATABASES).ok_or("a database from 0 to 15")
+impl FromStr for MemoryLimit {
+    type Err = &'static str;
+
+    /// Parses a percentage or a size. The size may also have a unit of `redis.conf`, as in `100mb`.
+    fn from_str(text: &str) -> Parsed<Self> {
+        if let Some(Ok(percent @ 1..=100)) = text.strip_suffix('%').map(str::parse) {
+            return Ok(Self::Percent(percent));
+        }
+        let bytes = size(text).ok().or_else(|| parse_size(text));
+        bytes.map(Self::Bytes).ok_or("a size such as 512MiB or 2gb, or a percentage from 1% to 100%")
+    }
 }
 
-fn memory_limit(text: &str) -> Parsed<MemoryLimit> {
-    match (text.strip_suffix('%').map(str::parse), size(text)) {
-        (Some(Ok(percent @ 1..=100)), _) => Ok(MemoryLimit::Percent(percent)),
-        (_, Ok(bytes)) => Ok(MemoryLimit::Bytes(bytes)),
-        _ => Err("a size such as 512MiB or 2GiB, or a percentage from 1% to 100%"),
-    }
+fn database(text: &str) -> Parsed<u8> {
+    text.parse().ok().filter(|db| *db < DATABASES).ok_or("a database from 0 to 15")
 }
 
 fn request_size(text: &str) -> Parsed<usize> {

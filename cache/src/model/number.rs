@@ -22,6 +22,15 @@ pub(crate) fn parse_int(text: &[u8]) -> Option<i64> {
     }
 }
 
+/// Parses a size with Redis' units: `k` is 1,000 bytes, and `kb` is 1,024.
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let units = [("", 1), ("b", 1), ("k", 1000), ("m", 1_000_000), ("g", 1_000_000_000)];
+    let mut units = units.into_iter().chain([("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)]);
+    let (_, factor) = units.find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    digits.parse::<i64>().ok()?.checked_mul(factor).map(i64::cast_unsigned)
+}
+
 /// The decimal text of an integer, on the stack.
 pub(crate) struct Digits {
     bytes: [u8; 20],

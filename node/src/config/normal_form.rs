@@ -1,5 +1,6 @@
 //! The normal form of a setting's value, in which two spellings of it are equal. It has no secret and no path.
 
+use triune_cache::config::MemoryLimit;
 use triune_member::settings::{Key, duration, size};
 use triune_storage::bucket::BucketUrl;
 
@@ -8,7 +9,8 @@ pub(super) fn normal_form(key: &Key, text: &str) -> String {
         _ if text.is_empty() => None,
         "FILE" => Some("set".to_owned()),
         "URL" => Some(normal_url(text)),
-        "SIZE" | "SIZE|PERCENT" => normal_size(text),
+        "SIZE" => normal_size(text),
+        "SIZE|PERCENT" => normal_memory_limit(text),
         "DURATION" | "DURATION|COUNT" => duration(text).ok().map(|it| with_unit(it.as_millis() as u64, &TIME_UNITS)),
         "LISTENERS" | "KEYS" | "PROTOCOL" => Some(sorted(text.split(',').map(|it| it.trim().to_owned()), ",")),
         "NAME=VALUE" => Some(sorted(text.split(',').filter_map(normal_override), ",")),
@@ -31,6 +33,11 @@ fn normal_url(text: &str) -> String {
 
 fn normal_size(text: &str) -> Option<String> {
     size(text).ok().map(|bytes| with_unit(bytes, &SIZE_UNITS))
+}
+
+fn normal_memory_limit(text: &str) -> Option<String> {
+    let Ok(MemoryLimit::Bytes(bytes)) = text.parse() else { return None };
+    Some(with_unit(bytes, &SIZE_UNITS))
 }
 
 fn normal_override(pair: &str) -> Option<String> {
@@ -66,6 +73,8 @@ mod tests {
             ("mq.retention", "0s", "0"),
             ("etcd.request_size_max", "1.5MiB", "1536KiB"),
             ("cache.maxmemory", "25%", "25%"),
+            ("cache.maxmemory", "2048MiB", "2GiB"),
+            ("cache.maxmemory", "100mb", "100MiB"),
             ("etcd.auto_compaction_retention", "1000", "1000"),
             ("node.listeners", "redis,etcd", "etcd,redis"),
             ("node.limit_overrides", "b=1024,a=5", "a=5,b=1KiB"),

@@ -44,3 +44,9 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
     drop(greedy);
     until("the buffers are freed", || (stat(&mut small, "mem_clients_normal") < 100_000).then_some(()));
 }
+
+#[test]
+fn the_flag_maxmemory_takes_the_units_of_redis() {
+    let (_cluster, addr) = one_member(&["--maxmemory=100mb"]);
+    assert_eq!(stat(&mut Redis::connect(&addr), "maxmemory"), 100 << 20);
+}

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use crate::api::clients::INPUT_BYTES_MAX;
 use crate::api::clients::connection::Connection;
 use crate::messages::{Mode, Settings};
+use crate::model::number::parse_size;
 use crate::model::resp::BULK_BYTES_MAX;
 use crate::{DATABASES, EventClasses, parse_int};
 
@@ -113,14 +114,8 @@ fn number<T: TryFrom<i64>>(text: &str, range: RangeInclusive<i64>) -> Result<T, 
     number.try_into().ok().filter(|_| range.contains(&number)).ok_or_else(error)
 }
 
-/// Parses a size with Redis' units: `k` is 1,000 bytes, and `kb` is 1,024.
 fn size(text: &str) -> Result<u64, String> {
-    let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-    let units = [("", 1), ("b", 1), ("k", 1000), ("m", 1_000_000), ("g", 1_000_000_000)];
-    let mut units = units.into_iter().chain([("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)]);
-    let unit = units.find(|(name, _)| name.eq_ignore_ascii_case(unit));
-    let bytes = unit.and_then(|(_, factor)| digits.parse::<i64>().ok()?.checked_mul(factor));
-    bytes.map(i64::cast_unsigned).ok_or_else(|| "argument must be a memory value".into())
+    parse_size(text).ok_or_else(|| "argument must be a memory value".into())
 }
 
 fn policy(text: &str) -> Result<crate::Policy, String> {

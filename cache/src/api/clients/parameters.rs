@@ -90,7 +90,10 @@ pub(super) static PARAMETERS: &[Parameter] = &[
         Access::Fixed(|_, conn| if conn.client.mode == Mode::Cluster { "yes" } else { "no" }.into()),
     ),
     Parameter("daemonize", Access::Fixed(|_, _| "no".into())),
-    Parameter("databases", Access::Fixed(|_, _| DATABASES.to_string())),
+    Parameter(
+        "databases",
+        Access::Fixed(|_, conn| if conn.client.mode == Mode::Cluster { 1 } else { DATABASES }.to_string()),
+    ),
     Parameter("maxclients", Access::Fixed(|settings, _| settings.connections_max.to_string())),
     Parameter("port", Access::Fixed(|_, conn| conn.port().into())),
     Parameter("proto-max-bulk-len", Access::Fixed(|_, _| BULK_BYTES_MAX.to_string())),

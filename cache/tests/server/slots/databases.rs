@@ -155,6 +155,32 @@ fn database_0_on_the_cluster_port_is_the_one_that_it_serves() {
 }
 
 #[test]
+fn the_cluster_port_describes_one_database_with_the_number_0() {
+    let (mut sim, cluster, other) = start_unspread();
+    assert_eq!(sim.call(cluster, "CONFIG GET databases"), "*2 $9 databases $1 1");
+    assert_eq!(sim.call(other, "SELECT 8;CONFIG GET databases"), "*2 $9 databases $2 16");
+    assert!(sim.call(cluster, "CLIENT INFO").contains(" db=0 "));
+    assert!(sim.call(other, "CLIENT INFO").contains(" db=8 "));
+}
+
+#[test]
+fn a_monitor_on_the_cluster_port_sees_only_its_database_and_as_number_0() {
+    let (mut sim, cluster, other) = start_unspread();
+    let monitors = [Mode::Cluster, Mode::Standalone].map(|mode| {
+        let conn = sim.connect(0, mode);
+        assert_eq!(sim.call(conn, "MONITOR"), "+OK");
+        conn
+    });
+    sim.call(cluster, "GET a");
+    sim.call(other, "SELECT 1;GET b;SELECT 8;GET c");
+    let databases_of_reads = monitors.map(|monitor| {
+        let output = sim.output(monitor);
+        String::from_iter(output.split('[').filter(|line| line.contains("GET")).map(|line| &line[..1]))
+    });
+    assert_eq!(databases_of_reads, ["00", "818"]);
+}
+
+#[test]
 #[cfg(feature = "lua")]
 fn a_script_on_the_cluster_port_reaches_no_other_database() {
     let (mut sim, cluster, other) = start_unspread();

@@ -27,7 +27,7 @@ use self::statistics::Statistics;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stage;
-use crate::messages::{ConnectionId, Reply, Status};
+use crate::messages::{ConnectionId, Mode, Reply, Status};
 use crate::{Command, Parser, Protocol};
 
 /// What this member has recorded about commands.
@@ -140,7 +140,7 @@ impl Clients {
 
     /// The connection's line in `CLIENT LIST`.
     pub(super) fn describe(&self, conn: &Connection) -> String {
-        let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
+        let Connection { client, name, subscriptions, last_command, library, library_version, .. } = conn;
         let seconds_since = |time| self.router.time.now.since(time).as_millis() / 1000;
         let flags = [
             self.activity.monitors.contains(&conn.id),
@@ -165,6 +165,7 @@ impl Clients {
             id = conn.id.0,
             remote = client.remote,
             local = client.local,
+            db = if client.mode == Mode::Cluster { 0 } else { conn.db },
             age = seconds_since(conn.opened_at),
             idle = seconds_since(conn.active_at),
             flags = if flags.is_empty() { "N" } else { &flags },

@@ -5,7 +5,7 @@ use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::api::clients::{Clients, SUBSCRIBER_BYTES_MAX};
 use crate::leader::local::Effect;
-use crate::messages::Flow;
+use crate::messages::{Flow, Mode};
 use crate::{Command, Flags};
 
 impl Clients {
@@ -20,13 +20,16 @@ impl Clients {
     }
 
     /// Sends a command to all monitors. `client` is the client's address or `lua`.
+    ///
+    /// A monitor on the cluster port sees only the database of that port, as number 0.
     pub(crate) fn show_to_monitors(&mut self, db: u8, client: &str, command: &Command, args: &[&[u8]]) {
         if self.activity.monitors.is_empty() || command.flags.contains(Flags::ADMIN) {
             return;
         }
 
         let ms = self.router.time.wall_time_ms();
-        let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
+        let is_cluster_database = db == self.router.cluster_database();
+        let mut line = format!(" {client}]").into_bytes();
         for arg in redacted(command, args) {
             quote(arg, &mut line);
         }
@@ -34,7 +37,13 @@ impl Clients {
 
         for id in self.activity.monitors.clone() {
             self.with_connection(id, |clients, conn| {
-                if conn.output.len() + line.len() > SUBSCRIBER_BYTES_MAX {
+                let shown_db = match conn.client.mode {
+                    Mode::Standalone => db,
+                    Mode::Cluster if is_cluster_database => 0,
+                    Mode::Cluster => return,
+                };
+                let prefix = format!("+{}.{:03}000 [{shown_db}", ms / 1000, ms % 1000);
+                if conn.output.len() + prefix.len() + line.len() > SUBSCRIBER_BYTES_MAX {
                     clients.counters.overflows += 1;
                     return clients.close(conn, Flow::Abort);
                 }
@@ -45,6 +54,7 @@ impl Clients {
                 if conn.output.is_empty() {
                     clients.router.effects.push(Effect::Wake(id));
                 }
+                conn.output.extend_from_slice(prefix.as_bytes());
                 conn.output.extend_from_slice(&line);
             });
         }

@@ -91,7 +91,13 @@ pub(super) fn group_of_keys(
         [_, _, slot, ..] if command.name.ends_with("keysinslot") => {
             Ok(parse_int(slot).map(|slot| selected.group_of(slot as u16)))
         }
-        _ => common(command.keys_with_databases(db, args).map(|(db, key)| map.group_of_key(db, key))),
+        _ => {
+            let groups = command.keys_with_databases(db, args).map(|(db, key)| map.group_of_key(db, key));
+            common(groups).map_err(|error| match command.destination(args) {
+                Some((other, _)) if other != db => CROSS_DATABASE,
+                _ => error,
+            })
+        }
     }
 }
 
@@ -108,3 +114,5 @@ pub(super) fn common<T: Copy + Eq>(mut places: impl Iterator<Item = T>) -> Resul
 }
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+/// Replaces Redis' text for `MOVE`, `COPY` and `SWAPDB`, where a hash tag would not help.
+pub(super) const CROSS_DATABASE: &str = "CROSSSLOT Keys cannot pass between the sharded database and another one";

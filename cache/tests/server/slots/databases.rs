@@ -89,6 +89,25 @@ fn a_key_passes_between_the_sharded_database_and_another_only_within_group_0() {
 }
 
 #[test]
+fn crossslot_gives_the_reason_where_a_hash_tag_would_not_help() {
+    let (mut sim, conn, _) = start();
+    for (commands, reason) in [
+        ("MOVE a 2", "between the sharded database and another"),
+        ("COPY a {a}2 DB 2", "between the sharded database and another"),
+        ("SWAPDB 2 8", "between the sharded database and another"),
+        ("MULTI;MOVE a 2;EXEC", "between the sharded database and another"),
+        ("MULTI;SWAPDB 2 8;EXEC", "between the sharded database and another"),
+        ("MULTI;FLUSHALL;EXEC", "not allowed in a transaction"),
+        ("MULTI;DBSIZE;EXEC", "not allowed in a transaction"),
+        ("COPY a b DB 8", "don't hash to the same slot"),
+        ("MULTI;RENAME a b;EXEC", "don't hash to the same slot"),
+    ] {
+        let reply = sim.call(conn, commands);
+        assert!(reply.starts_with("-CROSSSLOT") && reply.contains(reason), "{commands}: {reply}");
+    }
+}
+
+#[test]
 fn flushall_covers_all_databases_only_on_the_standalone_port() {
     let (mut sim, sharded, other) = start();
     for member in 0..3 {

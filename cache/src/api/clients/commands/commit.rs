@@ -10,8 +10,7 @@ use crate::api::clients::Clients;
 use crate::api::clients::calls::accepted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, Stop};
-use crate::api::clients::route::Route;
-use crate::api::clients::route::group_of_keys;
+use crate::api::clients::route::{CROSS_DATABASE, Route, group_of_keys};
 use crate::api::clients::scripts::has_denied_script;
 use crate::leader::local::Effect;
 use crate::messages::{CommitRequest, FIRST_GROUP, Reply, Status};
@@ -95,17 +94,25 @@ fn traceparent_of(args: &[Bytes]) -> Option<Bytes> {
     }
 }
 
-/// Whether a command of the cache can reach keys of other groups that it does not name, or names keys of several and
+/// Fails if a command of the cache can reach keys of other groups that it does not name, or names keys of several and
 /// cannot be divided among them.
-pub(super) fn crosses_groups(map: &SlotMap, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+pub(super) fn require_known_groups(
+    map: &SlotMap,
+    db: u8,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<(), &'static str> {
     if map.sharded_database().is_some_and(|sharded| command.reaches_any_key_of(sharded, db, args)) {
-        return true;
-    }
-    if command.spans_slots() {
-        return false;
+        return Err(match command.name {
+            "swapdb" => CROSS_DATABASE,
+            _ => "CROSSSLOT A command that can reach any key of the sharded database is not allowed in a transaction",
+        });
     }
     let runs_in_one_group = command.runs_script() || (command.is_data() && command.args_per_key().is_none());
-    runs_in_one_group && group_of_keys(map, db, command, args).is_err()
+    if runs_in_one_group && !command.spans_slots() {
+        group_of_keys(map, db, command, args)?;
+    }
+    Ok(())
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.

@@ -16,14 +16,14 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::commit::{crosses_groups, unsupported_reason};
+use super::commit::{require_known_groups, unsupported_reason};
 use crate::api::clients::Clients;
 use crate::api::clients::activity::{CompletedCommand, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{
-    CROSS_SLOT, Route, as_flushdb, as_own_copy, common, flushes_own_database, group_of_keys, has_effect, is_redirected,
+    Route, as_flushdb, as_own_copy, common, flushes_own_database, group_of_keys, has_effect, is_redirected,
 };
 use crate::messages::{DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
@@ -289,9 +289,7 @@ impl Clients {
             for (db, args) in &commands {
                 let args = slices(args);
                 let command = Command::resolve(&args)?;
-                if crosses_groups(map, *db, command, &args) {
-                    return Err(CROSS_SLOT.into());
-                }
+                require_known_groups(map, *db, command, &args)?;
                 if let Some(reason) = unsupported_reason(command) {
                     return Err(discarded(reason.into()));
                 }

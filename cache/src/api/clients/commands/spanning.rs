@@ -15,7 +15,7 @@ use triune_transport::GroupId;
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::api::clients::route::{CROSS_SLOT, Route, as_flushdb};
+use crate::api::clients::route::{CROSS_DATABASE, Route, as_flushdb};
 use crate::messages::{FIRST_GROUP, Mode, Reply};
 use crate::model::command::SlotQuery;
 use crate::model::error::Error;
@@ -34,7 +34,7 @@ impl Clients {
         let groups = self.router.groups_shown(conn.client.mode);
         match command.name {
             // Several groups cannot swap their databases atomically.
-            "swapdb" => return Err(CROSS_SLOT.into()),
+            "swapdb" => return Err(CROSS_DATABASE.into()),
             "flushall" => return self.flush_all(conn, groups, args),
             "scan" => return self.scan_groups(conn, &groups, args),
             "cluster|slot-stats" => return self.slot_stats(conn, &groups, args),

@@ -201,6 +201,14 @@ impl<'a> Session<'a> {
         if script.is_out_of_memory && !script.has_written && command.flags.contains(Flags::DENYOOM) {
             return Err(Error::OOM);
         }
+        // Whatever the flags allow the script as a whole, each of its commands has one slot.
+        if self.mode == Mode::Cluster && has_several_slots(command.keys(args)) {
+            let name = command.name;
+            return Err(format!(
+                "ERR Command '{name}' in script attempted to access keys that don't hash to the same slot"
+            )
+            .into());
+        }
         if script.stays_in_slot && command.keys(args).map(slot).any(|slot| *script.slot.get_or_insert(slot) != slot) {
             return Err(Error::new("ERR Script attempted to access keys that do not hash to the same slot"));
         }

@@ -246,6 +246,38 @@ def test_every_command_for_several_nodes(spread, new_cluster):
 
 
 @pytest.mark.gate
+def test_copy_and_scripts_follow_the_rules_of_redis_cluster(unspread, new_cluster):
+    """One group has all keys here, so only the port's own checks can reject a command."""
+    options = ["", "REPLACE", "DB 0 REPLACE", "DB 1", "DB 16", "DB -1", "DB x", "DB", "1", "DB 1 DB 0"]
+    commands = [["SET", "{a}x", "1"], *(f"COPY {{a}}x {{a}}y {it}".split() for it in options)]
+    # `a` and `d` have different slots at the last master.
+    calls = [
+        "'get', 'd'",
+        "'mget', 'a', '{a}x'",
+        "'mget', 'a', 'd'",
+        "'copy', '{a}x', 'd'",
+        "'copy', '{a}x', '{a}y', 'db', 0, 'replace'",
+        "'copy', '{a}x', '{a}y', 'db', 1",
+        "'move', 'a', 1",
+        "'select', 1",
+    ]
+    for header in "", "#!lua\n", "#!lua flags=allow-cross-slot-keys\n", "#!lua flags=no-cluster\n":
+        commands += [["EVAL", f"{header}return redis.call({call})", 1, "a"] for call in calls]
+
+    def reply(node, words):
+        node.connection.send_command(*words)
+        try:
+            return node.connection.read_response()
+        except redis.ResponseError as error:
+            return str(error)
+
+    theirs = Node(start_redis_cluster(new_cluster(proxied=False))[-1])
+    ours = Node(unspread.ports[unspread.leader()]["redis-cluster"])
+    for words in commands:
+        assert reply(ours, words) == reply(theirs, words), words
+
+
+@pytest.mark.gate
 def test_redis_py_gets_each_keyspace_event_once(spread):
     ports = masters(spread)
     keys = {f"session:{number}" for number in range(20)}

@@ -39,10 +39,8 @@ impl Command {
         match (self.name, args) {
             ("move", _) => Err("ERR MOVE is not allowed in cluster mode"),
             ("swapdb", _) => Err("ERR SWAPDB is not allowed in cluster mode"),
-            ("copy", [_, _, _, options @ ..])
-                if options.iter().any(|option| parse_int(option).is_some_and(|db| db != 0)) =>
-            {
-                Err("ERR Copying to another database is not allowed in cluster mode")
+            ("copy", [_, _, _, options @ ..]) if options.windows(2).any(names_other_database) => {
+                Err("ERR DB index is out of range")
             }
             _ => Ok(()),
         }
@@ -69,6 +67,11 @@ impl Command {
 /// Iterates over the valid arguments of `SWAPDB`.
 pub(super) fn swapped_databases(args: &[&[u8]]) -> impl Iterator<Item = u8> {
     args.iter().skip(1).filter_map(|arg| database(arg))
+}
+
+/// Whether two adjacent words are the option `DB` of `COPY`, with a number other than 0.
+fn names_other_database(words: &[&[u8]]) -> bool {
+    matches!(words, [name, db] if name.eq_ignore_ascii_case(b"db") && parse_int(db).is_some_and(|db| db != 0))
 }
 
 fn database(arg: &[u8]) -> Option<u8> {

@@ -203,9 +203,14 @@ fn a_monitor_on_the_cluster_port_sees_only_its_database_and_as_number_0() {
 #[cfg(feature = "lua")]
 fn a_script_on_the_cluster_port_reaches_no_other_database() {
     let (mut sim, cluster, other) = start_unspread();
-    for call in ["'select', 1", "'swapdb', 0, 1", "'move', KEYS[1], 0", "'copy', KEYS[1], KEYS[1], 'db', 1"] {
+    for (call, error) in [
+        ("'select', 1", "SELECT is not allowed in cluster mode"),
+        ("'swapdb', 0, 1", "SWAPDB is not allowed in cluster mode"),
+        ("'move', KEYS[1], 0", "MOVE is not allowed in cluster mode"),
+        ("'copy', KEYS[1], KEYS[1], 'db', 1", "DB index is out of range"),
+    ] {
         let reply = sim.call(cluster, &format!("EVAL \"return redis.call({call})\" 1 {{a}}x"));
-        assert!(reply.contains("is not allowed in cluster mode"), "{call}: {reply}");
+        assert!(reply.contains(error), "{call}: {reply}");
     }
     assert_eq!([cluster, other].map(|conn| sim.call(conn, "DBSIZE")), [":1", ":1"]);
 }

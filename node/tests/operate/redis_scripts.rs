@@ -37,6 +37,35 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
 }
 
 #[test]
+fn a_key_expires_while_scripts_run_without_a_break() {
+    const SCRIPTS_MAX: usize = 5_000;
+    let (_cluster, addr) = one_member(&["--notify-keyspace-events=Ex"]);
+    let [mut redis, mut subscriber] = [(); 2].map(|()| Redis::connect(&addr));
+    subscriber.call("SUBSCRIBE __keyevent@0__:expired");
+    // A round that only reads ends without a log entry.
+    for command in ["exists", "incr"] {
+        let script = format!("EVAL \"for _ = 1, 2e5 do end return redis.call('{command}', 'n')\" 0");
+        let is_done = AtomicBool::new(false);
+        let run_scripts = || {
+            let mut redis = Redis::connect(&addr);
+            let replies =
+                (0..SCRIPTS_MAX).take_while(|_| !is_done.load(Ordering::Relaxed)).map(|_| redis.call(&script));
+            replies.inspect(|reply| assert!(reply.starts_with(':'), "{reply}")).count()
+        };
+        let counts = thread::scope(|scope| {
+            let clients = [(); 3].map(|()| scope.spawn(run_scripts));
+            // No command follows this one, because a request that waits for the keyspace would interrupt the scripts.
+            assert_eq!(redis.call("SET k v PX 300"), "+OK");
+            let event = subscriber.reply();
+            is_done.store(true, Ordering::Relaxed);
+            assert!(event.ends_with(":expired $1 k"), "{event}");
+            clients.map(|client| client.join().unwrap())
+        });
+        assert!(counts.iter().all(|count| *count < SCRIPTS_MAX), "the key expired only after the scripts: {command}");
+    }
+}
+
+#[test]
 fn the_request_limit_of_etcd_does_not_bound_the_keys_of_a_script_or_a_watch() {
     let (_cluster, addr) = one_member(&["--etcd-request-size-max=1KiB"]);
     let mut redis = Redis::connect(&addr);

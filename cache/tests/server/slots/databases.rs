@@ -89,6 +89,25 @@ fn a_key_passes_between_the_sharded_database_and_another_only_within_group_0() {
 }
 
 #[test]
+fn crossslot_gives_the_reason_where_a_hash_tag_would_not_help() {
+    let (mut sim, conn, _) = start();
+    for (commands, reason) in [
+        ("MOVE a 2", "between the sharded database and another"),
+        ("COPY a {a}2 DB 2", "between the sharded database and another"),
+        ("SWAPDB 2 8", "between the sharded database and another"),
+        ("MULTI;MOVE a 2;EXEC", "between the sharded database and another"),
+        ("MULTI;SWAPDB 2 8;EXEC", "between the sharded database and another"),
+        ("MULTI;FLUSHALL;EXEC", "not allowed in a transaction"),
+        ("MULTI;DBSIZE;EXEC", "not allowed in a transaction"),
+        ("COPY a b DB 8", "don't hash to the same slot"),
+        ("MULTI;RENAME a b;EXEC", "don't hash to the same slot"),
+    ] {
+        let reply = sim.call(conn, commands);
+        assert!(reply.starts_with("-CROSSSLOT") && reply.contains(reason), "{commands}: {reply}");
+    }
+}
+
+#[test]
 fn flushall_covers_all_databases_only_on_the_standalone_port() {
     let (mut sim, sharded, other) = start();
     for member in 0..3 {
@@ -155,12 +174,43 @@ fn database_0_on_the_cluster_port_is_the_one_that_it_serves() {
 }
 
 #[test]
+fn the_cluster_port_describes_one_database_with_the_number_0() {
+    let (mut sim, cluster, other) = start_unspread();
+    assert_eq!(sim.call(cluster, "CONFIG GET databases"), "*2 $9 databases $1 1");
+    assert_eq!(sim.call(other, "SELECT 8;CONFIG GET databases"), "*2 $9 databases $2 16");
+    assert!(sim.call(cluster, "CLIENT INFO").contains(" db=0 "));
+    assert!(sim.call(other, "CLIENT INFO").contains(" db=8 "));
+}
+
+#[test]
+fn a_monitor_on_the_cluster_port_sees_only_its_database_and_as_number_0() {
+    let (mut sim, cluster, other) = start_unspread();
+    let monitors = [Mode::Cluster, Mode::Standalone].map(|mode| {
+        let conn = sim.connect(0, mode);
+        assert_eq!(sim.call(conn, "MONITOR"), "+OK");
+        conn
+    });
+    sim.call(cluster, "GET a");
+    sim.call(other, "SELECT 1;GET b;SELECT 8;GET c");
+    let databases_of_reads = monitors.map(|monitor| {
+        let output = sim.output(monitor);
+        String::from_iter(output.split('[').filter(|line| line.contains("GET")).map(|line| &line[..1]))
+    });
+    assert_eq!(databases_of_reads, ["00", "818"]);
+}
+
+#[test]
 #[cfg(feature = "lua")]
 fn a_script_on_the_cluster_port_reaches_no_other_database() {
     let (mut sim, cluster, other) = start_unspread();
-    for call in ["'select', 1", "'swapdb', 0, 1", "'move', KEYS[1], 0", "'copy', KEYS[1], KEYS[1], 'db', 1"] {
+    for (call, error) in [
+        ("'select', 1", "SELECT is not allowed in cluster mode"),
+        ("'swapdb', 0, 1", "SWAPDB is not allowed in cluster mode"),
+        ("'move', KEYS[1], 0", "MOVE is not allowed in cluster mode"),
+        ("'copy', KEYS[1], KEYS[1], 'db', 1", "DB index is out of range"),
+    ] {
         let reply = sim.call(cluster, &format!("EVAL \"return redis.call({call})\" 1 {{a}}x"));
-        assert!(reply.contains("is not allowed in cluster mode"), "{call}: {reply}");
+        assert!(reply.contains(error), "{call}: {reply}");
     }
     assert_eq!([cluster, other].map(|conn| sim.call(conn, "DBSIZE")), [":1", ":1"]);
 }

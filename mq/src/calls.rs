@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::names::retry_topic;
+use crate::names::{check_topic_name, retry_topic};
 use crate::wire::{
     AlterableConfig, Api, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteRecordsPartition,
     DeleteRecordsRequest, DeleteRecordsTopic, FetchPartitionResponse, FetchRequest, FetchTopic,
@@ -106,10 +106,13 @@ pub fn restore_dead_letter(letter: &mut RawRecord) -> Option<String> {
         str::from_utf8(value.as_deref()?).ok()
     };
     let topic = retry_topic(header("__dlq.errors.topic")?, header("__dlq.errors.group")?);
-    if letter.key.is_none() && letter.value.is_none() {
+    // Anyone who may write to the topic can produce a letter. An invalid name must not block the letters after it.
+    check_topic_name(&topic).ok()?;
+    let is_copied = |(name, _): &(Bytes, _)| !name.starts_with(b"__dlq.errors.");
+    if letter.key.is_none() && letter.value.is_none() && !letter.headers.iter().any(is_copied) {
         return None;
     }
-    letter.headers.retain(|(name, _)| !name.starts_with(b"__dlq.errors."));
+    letter.headers.retain(is_copied);
     Some(topic)
 }
 
@@ -141,3 +144,35 @@ const CLIENT_ID: &str = "triune";
 const READ_COMMITTED: i8 = 1;
 /// How much the varints of a record's timestamp, offset and length can grow if it is not the first of its batch.
 const DELTAS_BYTES_MAX: usize = 9 + 4 + 1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(name: &'static str, value: &'static str) -> (Bytes, Option<Bytes>) {
+        (name.into(), Some(value.into()))
+    }
+
+    fn letter_without_copy(topic: &'static str) -> RawRecord {
+        let headers = vec![header("__dlq.errors.topic", topic), header("__dlq.errors.group", "workers")];
+        RawRecord { headers, ..RawRecord::default() }
+    }
+
+    #[test]
+    fn a_job_that_has_only_headers_is_restored() {
+        let mut letter = letter_without_copy("jobs");
+        assert_eq!(restore_dead_letter(&mut letter), None);
+
+        letter.headers.insert(0, header("order", "42"));
+        assert_eq!(restore_dead_letter(&mut letter).as_deref(), Some("jobs.retry.workers"));
+        assert_eq!(letter.headers, [header("order", "42")]);
+    }
+
+    #[test]
+    fn a_letter_that_names_an_invalid_topic_stays_as_it_is() {
+        let original = RawRecord { value: Some("job".into()), ..letter_without_copy("not a topic") };
+        let mut letter = original.clone();
+        assert_eq!(restore_dead_letter(&mut letter), None);
+        assert_eq!(letter, original);
+    }
+}

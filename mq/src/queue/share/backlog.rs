@@ -52,8 +52,13 @@ impl Queue {
         let offsets = self.offsets(topic, *index)?;
         let gaps = self.gaps(topic, *index);
         let start_offset = gaps.skip(window.start().max(offsets.start));
-        let open = window.spans(offsets).filter(|(_, span)| !span.is_done);
+        let open = window.spans(offsets.clone()).filter(|(_, span)| !span.is_done);
         let lag = open.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
-        Some(PartitionBacklog { topic: topic.clone(), index: *index, start_offset, lag, discarded: window.discarded })
+        // The window counts deleted records at the next poll, but the lag falls at once. Without this, an outage of
+        // all consumers would hide the loss. A record with a lock can still be accepted.
+        let deleted = window.spans(0..offsets.start).filter(|(_, span)| !span.is_done && span.locked_until_ms == 0);
+        let deleted: i64 = deleted.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
+        let discarded = window.discarded.saturating_add_signed(deleted);
+        Some(PartitionBacklog { topic: topic.clone(), index: *index, start_offset, lag, discarded })
     }
 }

@@ -375,6 +375,23 @@ fn each_record_that_is_neither_accepted_nor_kept_is_counted_once() {
 }
 
 #[test]
+fn deleted_records_are_reported_as_discarded_before_any_consumer_polls() {
+    let all = &mut Cluster::new();
+    let reported = |all: &Cluster| {
+        let backlogs = all.queues[0].share_backlogs("", all.now_ms);
+        backlogs.iter().flat_map(|backlog| &backlog.partitions).map(|it| it.discarded).sum::<u64>()
+    };
+    all.produce(0, 9);
+    assert_eq!(all.poll("a", 2), firsts(0..2));
+    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(8) }).unwrap();
+    assert_eq!(reported(all), 6);
+
+    all.ack("a", &[(0..2, Accept)]).unwrap();
+    assert_eq!(all.poll("a", 9), firsts(8..9));
+    assert_eq!(reported(all), 6);
+}
+
+#[test]
 fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
     let all = &mut Cluster::new();
     all.append(0, Batch::build(&[RawRecord { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));

@@ -7,7 +7,7 @@ use triune_member::settings::Invalid;
 
 /// A port's address is in use, or is not one of this machine's.
 #[derive(Debug, thiserror::Error)]
-#[error("{port} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{port}-addr")]
+#[error("{port} listener: cannot listen on {addr}: {}, or choose another --{port}-addr", self.remedy())]
 #[non_exhaustive]
 pub struct BindError {
     /// The name of the port's [`Protocol`](crate::Protocol).
@@ -16,6 +16,16 @@ pub struct BindError {
     pub addr: SocketAddr,
     /// The operating system's error.
     pub source: io::Error,
+}
+
+impl BindError {
+    fn remedy(&self) -> &'static str {
+        match self.source.kind() {
+            io::ErrorKind::AddrNotAvailable => "give this machine that address",
+            io::ErrorKind::PermissionDenied => "allow this user to bind that port",
+            _ => "stop the process that uses it",
+        }
+    }
 }
 
 /// Why a store cannot be served.

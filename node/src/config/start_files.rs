@@ -1,6 +1,8 @@
 //! Checks the files that the member's next start would read, for `triune status`. The certificates have a check of their
 //! own.
 
+#[cfg(feature = "cli")]
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use triune_console::{StartFiles, UnusableFile};
@@ -76,6 +78,17 @@ impl ConfigFile {
         if let Some(key) = FIXED_BY_THE_DATA.iter().find(|key| changed.contains(key)) {
             return Err(format!("{key} has changed, so the member would not start with its data"));
         }
+        if changed.contains(&"peer.transport") {
+            return Err("peer.transport has changed, so the other members could not connect".to_owned());
+        }
+        let is_ordinary = self.running.iter().any(|it| it.key == "standby.url" && it.value.is_empty());
+        if is_ordinary && changed.contains(&"standby.url") {
+            return Err("standby.url is new, but a standby needs an empty data directory".to_owned());
+        }
+        for (_, addr) in next.listeners() {
+            // With port 0, because this member may be using the real one.
+            TcpListener::bind((addr.ip(), 0)).map_err(|error| format!("cannot listen on {addr}: {error}"))?;
+        }
         let peers = next.tls.peers(next.peer_port().advertise.clone());
         Certificates::load(next.tls.clients(), peers).map_err(first_line)?;
         // A pipe exists, and is not a file.
@@ -119,3 +132,26 @@ fn first_line(error: impl Into<anyhow::Error>) -> String {
 
 #[cfg(feature = "cli")]
 const FIXED_BY_THE_DATA: [&str; 3] = ["node.name", "node.data_dir", "consensus.protocol"];
+
+#[cfg(all(test, feature = "cli"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_edit_to_an_address_of_another_machine_is_reported() {
+        let path = std::env::temp_dir().join(format!("triune-start-files-{}.toml", std::process::id()));
+        let listen_on = |addr| std::fs::write(&path, format!("[node]\ninsecure = true\n[redis]\naddr = '{addr}'\n"));
+        listen_on("127.0.0.1:6379").unwrap();
+        let mut layers = Layers::default();
+        layers.read_file(path.clone()).unwrap();
+        let files = Files::of(&Resolved::start(&layers).unwrap());
+
+        listen_on("127.0.0.1:6380").unwrap();
+        assert!(files.unusable().is_empty());
+        // RFC 5737 reserves this address for documentation.
+        listen_on("192.0.2.1:6379").unwrap();
+        let reasons = Vec::from_iter(files.unusable().into_iter().map(|file| file.reason));
+        std::fs::remove_file(&path).unwrap();
+        assert!(matches!(&reasons[..], [it] if it.starts_with("cannot listen on 192.0.2.1:6379")), "{reasons:?}");
+    }
+}

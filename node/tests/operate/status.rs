@@ -86,6 +86,8 @@ fn an_invalid_edit_of_the_configuration_file_makes_a_restart_unsafe() {
         ("[tls]\ncert = 'missing.pem'\nkey = 'missing-key.pem'\n", "missing.pem"),
         ("[auth]\nroot_password_file = 'missing-password'\n", "missing-password"),
         ("[consensus]\nprotocol = 'zab'\n", "consensus.protocol has changed"),
+        ("[peer]\ntransport = 'grpc'\n", "peer.transport has changed"),
+        ("[standby]\nurl = '/archive'\n", "a standby needs an empty data directory"),
     ] {
         fs::write(&file, edit).unwrap();
         let text = await_check(&cluster, &[], RESTART_UNSAFE);

@@ -175,7 +175,7 @@ fn describe_plan(plan: &SlotPlan) -> String {
     }
     if after.groups.len() > before.groups.len() && members.len() <= DATA_VOTERS {
         lines.push(format!(
-            "With {}, spreading gains nothing, because each still stores every key.\n    It costs about half of the \
+            "With {}, spreading gains nothing, because each still stores every key.\n    It costs up to half of the \
              rate of pipelined writes. Add members first.",
             counted(members.len() as u64, "member")
         ));

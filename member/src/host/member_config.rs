@@ -99,6 +99,7 @@ pub(super) fn member_config(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         version_max: version_max(),
         wall_ms: wall_ms(),
+        disk_space: host.disk.space().ok().flatten(),
         stores: host.stores.clone(),
         limits,
         protocols: consensus.protocols.clone(),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use triune_consensus::{Config, Recovered};
-use triune_storage::OrderedStore;
+use triune_storage::{DiskSpace, OrderedStore};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use crate::format::cut::ArchiveMode;
@@ -39,6 +39,8 @@ pub struct MemberConfig {
     pub version_max: ClusterVersion,
     /// The current Unix time in ms.
     pub wall_ms: u64,
+    /// The current space on the disk, or `None` if its size is unknown.
+    pub disk_space: Option<DiskSpace>,
     /// The stores, with their local settings.
     pub stores: StoreList,
     /// Bounds on requests, memory and disk space. They may differ between members.

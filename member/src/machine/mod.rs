@@ -116,7 +116,18 @@ impl Member {
         let last_time = stored.applied.time();
         let frontend = Frontend::new(frontend_config(&config));
         let MemberConfig {
-            cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, data_logs, ..
+            cluster,
+            node,
+            boot,
+            version_max,
+            wall_ms,
+            disk_space,
+            stores,
+            limits,
+            protocols,
+            first,
+            data_logs,
+            ..
         } = config;
 
         let local = Local {
@@ -142,6 +153,11 @@ impl Member {
         }
 
         let mut queues = Queues::default();
+        // This must precede the first link. A status without the space makes the peers take it for unlimited, and the
+        // planner could move a group onto a full disk.
+        if let Some(space) = disk_space {
+            queues.replicator.push_back(ToReplicator::DiskSpace(space));
+        }
         // This fills the inboxes with the first messages, such as the placement table.
         let mut turn = Turn { now, queues: &mut queues, out: &mut Vec::new() };
         state.follow_members(&mut turn).map_err(MemberError::Settings)?;

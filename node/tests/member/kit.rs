@@ -18,7 +18,7 @@ use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits};
 use triune_member::{ClusterVersion, Protocols, StoreList};
-use triune_storage::{EpochRange, StreamBatch};
+use triune_storage::{DiskSpace, EpochRange, StreamBatch};
 use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
@@ -143,6 +143,8 @@ pub(super) struct Cluster {
     pub(super) zones: usize,
     /// The wall-clock time at the start of members that are started from now on.
     pub(super) wall_ms: u64,
+    /// The [`MemberConfig::disk_space`] of members that are started from now on.
+    pub(super) disk_space: Option<DiskSpace>,
     /// The [`Config::batch_after`] of members that are started from now on.
     pub(super) batch_after: u32,
     /// The [`Config::read`] of members that are started from now on.
@@ -222,6 +224,7 @@ impl Cluster {
             version_max: ClusterVersion::NEWEST,
             zones: 0,
             wall_ms: 1_700_000_000_000,
+            disk_space: None,
             batch_after: 0,
             priority: u8::MAX,
             protocols,
@@ -335,6 +338,7 @@ impl Cluster {
             version: "0.1.0".into(),
             version_max: self.version_max,
             wall_ms: self.wall_ms,
+            disk_space: self.disk_space,
             stores: self.stores.clone(),
             limits: self.limits.clone(),
             protocols: self.protocols.clone(),

@@ -226,6 +226,23 @@ fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_spa
 }
 
 #[test]
+fn no_group_moves_to_a_full_member_between_its_start_and_its_next_measurement() {
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, data: 4 });
+    (0..4).for_each(|partition| produce(c, partition, 10_000));
+    c.run_for(Nanos::from_secs(3));
+    c.disk_space = Some(DiskSpace { total: 4_000, free: 1_000 });
+    join(c);
+    c.run_for(Nanos::from_secs(5));
+    c.stop(3);
+    c.start(3);
+    c.run_for(Nanos::from_secs(5));
+    assert_eq!(c.member(3).groups().count(), 0);
+
+    c.step(3, MachineInput::Request(Request::DiskSpace(DiskSpace { total: 100 << 30, free: 50 << 30 })));
+    c.run_until(|c| c.member(3).groups().count() > 0);
+}
+
+#[test]
 fn a_copy_is_throttled_and_continues_after_its_link_was_cut() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, data: 1 });
     (0..100).for_each(|_| produce(c, 0, 100_000));

@@ -285,6 +285,7 @@ impl Node {
             version: "0.1.0".into(),
             version_max: triune_member::ClusterVersion::NEWEST,
             wall_ms,
+            disk_space: None,
             stores: self.files.list.clone(),
             limits,
             protocols: protocol.into(),

@@ -43,7 +43,8 @@ enum Outcome {
 
 /// Sells one unit, unless an order with this id exists. It is safe to retry, even after a lost reply.
 async fn place(triune: &mut ConnectionManager, item: &str, id: u64) -> RedisResult<Outcome> {
-    let (order_key, stock_key) = (format!("order/{id}"), format!("stock/{item}"));
+    let order_key = format!("order/{id}");
+    let stock_key = format!("stock/{item}");
     loop {
         let mut read = redis::pipe();
         read.atomic();

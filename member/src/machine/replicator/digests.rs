@@ -102,7 +102,8 @@ impl Replicator {
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let replica = slot.aliases.own().unwrap_or(self.node).0;
-        let (epoch, index) = (position.epoch.0, position.index.0);
+        let epoch = position.epoch.0;
+        let index = position.index.0;
         let sample = DigestSample { group: group.0, replica, epoch, index, digest, is_outvoted: false };
         slot.samples.own = Some((sample, turn.now));
         self.compare(turn, sample);

@@ -505,6 +505,22 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
+    fn a_file_system_that_counts_no_links_is_rejected() {
+        use std::os::fd::AsRawFd as _;
+
+        let dir = crate::testdir::TestDir::new("links");
+        drop(FileDisk::open(dir.path()).unwrap());
+        // Through `/proc`, the name leads to a removed file, which has no links.
+        let path = dir.path().join(layout::LOCK);
+        let removed = File::open(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        std::os::unix::fs::symlink(format!("/proc/self/fd/{}", removed.as_raw_fd()), &path).unwrap();
+        let error = FileDisk::open(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("does not count a file's links"), "{error}");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
     fn a_file_system_without_a_size_has_no_known_space() {
         let dir = crate::testdir::TestDir::new("space");
         let disk = FileDisk::open(dir.path()).unwrap();

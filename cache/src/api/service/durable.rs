@@ -34,3 +34,48 @@ pub(super) async fn call(
         };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use triune_member::api::{Pacing, Request};
+    use triune_member::{Port, PortError};
+
+    use super::*;
+    use crate::Batch;
+    use crate::api::clients::group_commit::BATCH_BYTES_MAX;
+    use crate::messages::FIRST_GROUP;
+
+    /// A member that reports the pacing of each call, and rejects it.
+    struct PacingProbe(mpsc::Sender<Pacing>);
+
+    impl Port for PacingProbe {
+        fn request(&self, request: Request) -> Result<(), PortError> {
+            if let Request::Call { wait, .. } = request {
+                self.0.send(wait.pacing).unwrap();
+            }
+            Err(PortError::Stopped)
+        }
+
+        fn request_wait(&self, request: Request) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_short_batch_waits_for_a_slow_state_file_only_if_one_connection_has_sent_it() {
+        let (sender, pacings) = mpsc::channel();
+        let member_client = Arc::new(MemberClient::default());
+        member_client.connect(Box::new(PacingProbe(sender)));
+        for (bytes, connections, expected) in [
+            (BATCH_BYTES_MAX, 1, Pacing::IfCongested),
+            (BATCH_BYTES_MAX, 2, Pacing::Never),
+            (BATCH_BYTES_MAX + 1, 1, Pacing::Always),
+        ] {
+            let batch = Batch { commands: vec![0; bytes].into(), ..Batch::default() };
+            call(Arc::clone(&member_client), FIRST_GROUP, DurableRequest::Write(batch), connections).await;
+            assert_eq!(pacings.try_recv(), Ok(expected), "{bytes} bytes from {connections} connections");
+        }
+    }
+}

@@ -34,6 +34,7 @@ use triune_listener::login::random;
 use triune_listener::{BindError, HostPort, Listeners, Protocol, ServeError};
 use triune_member::clock::boot_time;
 use triune_member::host::{Departure, Host, HostedService};
+use triune_member::limits::memory::MemoryBudget;
 
 pub use self::commits::{Commits, Exec, ExecError};
 use self::event_loop::EventLoop;
@@ -104,16 +105,19 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
     measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
     measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
 
-    let taken_bytes_max = host.settings().memory.buffer_bytes(Limits::default().taken_bytes_max);
-    host.add_store::<CacheStore>(Limits {
-        turn_budget: Budget(20_000_000),
-        policy: settings.maxmemory_policy,
-        maxmemory,
-        taken_bytes_max,
-    });
+    host.add_store::<CacheStore>(store_limits(settings, host.settings().memory));
     host.add_store::<CacheDecisions>(());
     host.reserve_request_bytes(settings.request_bytes_max);
     Ok(cache)
+}
+
+fn store_limits(settings: &Settings, memory: MemoryBudget) -> Limits {
+    Limits {
+        turn_budget: Budget(20_000_000),
+        policy: settings.maxmemory_policy,
+        maxmemory: settings.maxmemory.bytes(memory),
+        taken_bytes_max: memory.buffer_bytes(Limits::default().taken_bytes_max),
+    }
 }
 
 /// Serves Redis' protocol until the member stops.
@@ -212,3 +216,15 @@ const PROTOCOL: Protocol = Protocol {
     plain_reply: b"-ERR this port requires TLS\r\n",
     rejection: b"-ERR max number of clients reached\r\n",
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rows_taken_ahead_of_a_flush_get_at_most_a_sixteenth_of_the_memory() {
+        let taken_mib =
+            |budget_mib: u64| store_limits(&Settings::default(), MemoryBudget(budget_mib << 20)).taken_bytes_max >> 20;
+        assert_eq!([256, 1_024, 4_096, 65_536].map(taken_mib), [16, 64, 256, 256]);
+    }
+}

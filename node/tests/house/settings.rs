@@ -33,7 +33,7 @@ fn sections() -> String {
             continue;
         }
         headings.push(title);
-        writeln!(text, "\n## {title}\n\n| flag and key | default | meaning |\n|---|---|---|").unwrap();
+        writeln!(text, "\n## {title}\n\n| flag and key | default | shared | meaning |\n|---|---|---|---|").unwrap();
         text.extend(settings().iter().filter(|key| heading(key) == title).map(row));
     }
     text
@@ -47,7 +47,8 @@ fn row(key: &Key) -> String {
     };
     let separator = if key.default == "false" { '=' } else { ' ' };
     let names = format!("`--{}{separator}{}`<br>`{}`", key.flag, value_name(key), key.path).replace('|', "\\|");
-    format!("| {names} | {} | {}. |\n", cell(default), cell(help))
+    let shared = if key.is_shared { "yes" } else { "" };
+    format!("| {names} | {} | {shared} | {}. |\n", cell(default), cell(help))
 }
 
 /// Turns plain text into Markdown for a table. Flags become code, or mdBook would print their dashes as one.

@@ -1,4 +1,4 @@
-//! The figures of the first page and of the page Sources, under a known load and as each member shows them.
+//! The figures of the first page and of the pages Clients and Sources, under a known load and as each member shows them.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 
 use super::{ESCAPED, add_user, column, page, page_at, page_of, stat};
 use crate::harness::{Cluster, Server, until};
+use crate::kafka::client::{Client, batch, produce};
 use crate::records::{command, secured_member};
 use crate::redis::{Redis, one_member};
 use crate::sources::database;
 
 const SERVER: Server = Server::Triune { disk: "real" };
+/// The time between two rounds of a known load. A round has four writes in a row, which must fit on a busy machine.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits until the first page of each running member has a value of this figure that is accepted.
 fn await_figure(cluster: &Cluster, label: &str, accepts: impl Fn(&str) -> bool) {
@@ -30,8 +33,26 @@ fn number(figure: &str, unit: &str) -> Option<f64> {
 fn await_commit_rate(cluster: &Cluster, per_s: f64) {
     // A rate that only passes the right value on its way up must not count. A source's window has up to 15 seconds.
     let settled_at = Instant::now() + Duration::from_secs(16);
-    let is_close = |rate: f64| (rate / per_s - 1.0).abs() < 0.1;
-    await_figure(cluster, "Commits", |it| Instant::now() > settled_at && number(it, "/s").is_some_and(is_close));
+    await_figure(cluster, "Commits", |it| Instant::now() > settled_at && is_close(number(it, "/s"), per_s));
+}
+
+/// Whether a rate is known, and within a tenth of the expected one.
+fn is_close(rate: Option<f64>, expected: f64) -> bool {
+    rate.is_some_and(|rate| (rate / expected - 1.0).abs() < 0.1)
+}
+
+/// Returns the latest total of the plot with this caption.
+fn plotted_rate(page: &str, caption: &str) -> Option<f64> {
+    let (_, plot) = page.split_once(&format!("<figcaption>{caption}</figcaption>"))?;
+    let (_, latest) = plot.split_once("Latest: ")?;
+    let (total, _) = latest.strip_prefix("total  ")?.split_once("/s")?;
+    total.parse().ok()
+}
+
+/// Returns the requests and the KiB per second in the row of the page Clients that has this name.
+fn row_rates(page: &str, name: &str) -> Option<(f64, Option<f64>)> {
+    let row = page.split("<tr").find(|row| ["Client", "Topic"].iter().any(|it| column(row, it) == [name]))?;
+    Some((column(row, "Requests/s")[0].parse().ok()?, number(&column(row, "Bytes/s")[0], " KiB")))
 }
 
 #[test]
@@ -89,14 +110,61 @@ fn commits_are_the_sum_of_the_members_without_failed_guards() {
     let cluster = Cluster::start(SERVER);
     let mut clients = [0, 1].map(|member| Redis::connect(&cluster.redis_addrs()[member]));
     thread::scope(|scope| {
-        let check = scope.spawn(|| await_commit_rate(&cluster, 10.0));
+        let check = scope.spawn(|| await_commit_rate(&cluster, 4.0));
         let mut due = Instant::now();
         while !check.is_finished() {
             for redis in &mut clients {
                 redis.call("MULTI;KV.PUT row 1;SET a 1;EXEC;MULTI;KV.CHECK row MOD 1;KV.PUT row 2;SET a 2;EXEC");
             }
             // After a delay, the load catches up.
-            due += Duration::from_millis(200);
+            due += ROUND_INTERVAL;
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+    });
+}
+
+#[test]
+fn request_and_byte_rates_are_the_sum_of_the_members() {
+    let cluster = Cluster::start(SERVER);
+    command(&cluster, 0, "topic create orders --partitions 1").unwrap();
+    let mut caches = [0, 1].map(|member| Redis::connect(&cluster.redis_addrs()[member]));
+    let mut producers = [0, 1].map(|member| Client::connect(&cluster.kafka_addrs()[member]));
+    for redis in &mut caches {
+        redis.call("CLIENT SETNAME shop");
+    }
+    let value = "v".repeat(4 << 10);
+    let pipeline = format!("SET a {value};GET a;GET a");
+    let order = produce("orders", batch(vec![0; 16 << 10]));
+
+    let check = || {
+        // A rate that only passes the right value on its way up must not count. The windows have up to 20 seconds.
+        let settled_at = Instant::now() + Duration::from_secs(21);
+        until("the windows are full", || (Instant::now() > settled_at).then_some(()));
+        for (caption, per_s) in [("Redis commands per second", 12.0), ("Kafka requests per second", 4.0)] {
+            until(caption, || is_close(plotted_rate(&page_at(&cluster, 2, "/"), caption), per_s).then_some(()));
+        }
+        // `test` is the producers' client ID. Bytes count in both directions.
+        for (name, per_s, kib_per_s) in [("shop", 12.0, 48.0), ("test", 4.0, 64.0), ("orders", 4.0, 64.0)] {
+            until(&format!("{name} has its rates"), || {
+                let (requests, kib) = row_rates(&page_at(&cluster, 2, "/clients"), name)?;
+                (is_close(Some(requests), per_s) && is_close(kib, kib_per_s)).then_some(())
+            });
+        }
+        until("the topic has its rate of records", || {
+            let rate = column(&page_at(&cluster, 2, "/topics"), "Records/s").pop()?;
+            is_close(rate.parse().ok(), 4.0).then_some(())
+        });
+    };
+    thread::scope(|scope| {
+        let check = scope.spawn(check);
+        let mut due = Instant::now();
+        while !check.is_finished() {
+            for (redis, producer) in caches.iter_mut().zip(&mut producers) {
+                redis.call(&pipeline);
+                producer.produce(&order).unwrap();
+            }
+            // After a delay, the load catches up.
+            due += ROUND_INTERVAL;
             thread::sleep(due.saturating_duration_since(Instant::now()));
         }
     });

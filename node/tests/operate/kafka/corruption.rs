@@ -356,7 +356,7 @@ fn the_scrub_repairs_each_state_file_before_the_next_is_corrupt() {
 /// Restarts a member with a state file that is intact, but has another digest.
 fn restart_diverged(cluster: &mut Cluster, member: usize) {
     cluster.kill(member);
-    let disk = FileDisk::open(&cluster.data(member)).unwrap();
+    let disk = FileDisk::open(cluster.data(member)).unwrap();
     let file = RedbStore::open(&disk, STATE, RedbConfig::default()).unwrap();
     // The row of the applied state is a protobuf message, in which the last value of a field counts. 9 is its hash chain.
     let applied = file.get(Table(4), b"mark").unwrap().unwrap();

@@ -47,15 +47,17 @@ fn the_picture_of_a_commit_from_an_older_term_shows_the_entry_that_lacks_a_quoru
 
 #[test]
 fn the_picture_of_a_torn_transaction_shows_its_forgotten_decision_and_no_replication() {
-    let text = text_of_failure("member raft --mutant decision-forgotten-early --seed 9", "torn.svg");
+    // Any change of a member gives its seeds another meaning, so this searches, as the book's command does.
+    let text = text_of_failure("member raft --mutant decision-forgotten-early", "torn.svg");
+    let (before, _) = text.split_once(" is a transaction across groups").expect(&text);
+    let txn = before.rsplit(' ').next().unwrap();
     for label in [
-        "T69f8 is a transaction across groups",
-        "decide to commit T69f8",
-        "g0 forgets the decision to commit T69f8, which is still prepared in g2001",
-        "abort T69f8, because g0 has no decision",
-        "GET returned nil after 1 was written",
+        format!(": decide to commit {txn}"),
+        format!("g0 forgets the decision to commit {txn}, which is still prepared in g"),
+        format!("abort {txn}, because g0 has no decision"),
+        "Violation: across groups".to_owned(),
     ] {
-        assert!(text.contains(label), "no `{label}` in {text}");
+        assert!(text.contains(&label), "no `{label}` in {text}");
     }
     assert!(!text.contains("AppendEntries") && !text.contains("leader of"), "{text}");
 }

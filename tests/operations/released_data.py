@@ -16,6 +16,8 @@ import subprocess
 import tarfile
 from difflib import unified_diff
 
+from confluent_kafka import AcknowledgeType, ShareConsumer
+
 from support import HOST, ROOT
 from support.binary import triune_binary
 from support.cluster import FIRST_DATA_GROUP, MEMBERS, PORTS, SIZE, Cluster
@@ -114,6 +116,26 @@ def commit_offset(cluster, group, topic):
     cluster.until("the offset is committed", lambda: any(map(is_committed_at, MEMBERS)))
 
 
+def work_on_jobs(cluster, name):
+    """Leaves a share group that has rejected its first job, released its second and accepted its third."""
+    triune(cluster, f"topic create {name} --set=retention.ms=-1")
+    triune(cluster, f"topic create dlq.{name} --set=errors.deadletterqueue.group.enable=true --set=retention.ms=-1")
+    triune(cluster, f"produce {name}", "rejected\nreleased\naccepted\n")
+    settings = f"--set=errors.deadletterqueue.topic.name=dlq.{name} --set=share.auto.offset.reset=earliest"
+    triune(cluster, f"consumer-group alter {name} {settings} --set=errors.deadletterqueue.copy.record.enable=true")
+
+    servers = ",".join(cluster.addresses("kafka"))
+    worker = ShareConsumer({"bootstrap.servers": servers, "group.id": name, "share.acknowledgement.mode": "explicit"})
+    worker.subscribe([name])
+    jobs = cluster.until("the jobs arrive", lambda: list(worker.poll(1)))
+    outcomes = AcknowledgeType.REJECT, AcknowledgeType.RELEASE, AcknowledgeType.ACCEPT
+    for job, outcome in zip(jobs, outcomes, strict=True):
+        worker.acknowledge(job, outcome)
+    errors = worker.commit_sync()
+    assert not any(errors.values()), errors
+    worker.close()
+
+
 def fill(cluster, phase):
     """Writes to every store, under names that begin with `phase`."""
     lease = etcdctl(cluster, f"lease grant {CENTURY_MS // 1000}").split()[1]
@@ -133,6 +155,7 @@ def fill(cluster, phase):
     producer = ["kcat", "-P", "-b", cluster.addresses("kafka")[0], "-t", f"{phase}-plain", "-p", "0"]
     run(*producer, "-z", "zstd", "-X", f"transactional.id={phase}", text="in a transaction " * 9 + "\n")
     commit_offset(cluster, phase, f"{phase}-plain")
+    work_on_jobs(cluster, f"{phase}-jobs")
 
     lines = [line.replace("{}", f"{phase}:{key}") for key, (writes, _) in CACHE.items() for line in writes]
     lines += [f"FUNCTION LOAD \"#!lua name={phase}\\nredis.register_function('{phase}', function() return 7 end)\""]
@@ -161,10 +184,11 @@ def contents(cluster):
         reads += [f"GET {phase}:d", f"TXN.CURSOR {phase}", f"FCALL {phase} 0"]
         lines += [f"{read} = {reply}" for read, reply in zip(reads, redis(cluster, reads).splitlines(), strict=True)]
 
-        for topic in f"{phase}-plain", f"{phase}-compacted":
+        for topic in f"{phase}-plain", f"{phase}-compacted", f"dlq.{phase}-jobs":
             consumer = ["kcat", "-C", "-e", "-q", "-b", cluster.addresses("kafka")[0], "-t", topic]
             lines += sorted(run(*consumer, "-f", "%t %p %o %T %k %h %s\\n").splitlines())
-        lines += [" ".join(triune(cluster, f"consumer-group describe {phase}").splitlines()[-1].split())]
+        for group in phase, f"{phase}-jobs":
+            lines += [" ".join(triune(cluster, f"consumer-group describe {group}").splitlines()[-1].split())]
         entries = json.loads(triune(cluster, f"audit {phase}-plain --json"))["entries"]
         lines += [f"{entry['time_ms']} {entry['operation']} {entry['target']}" for entry in entries]
     return "".join(f"{line.strip()}\n" for line in lines)

@@ -196,7 +196,7 @@ def check_queue(root):
     root.open(f"topic?name={MARKUP}", "does not exist", status=404)
 
 
-def check_other_stores(root):
+def check_other_stores(cluster, root):
     root.open("keys?prefix=order/", "100 of 120 keys")
     root.page.get_by_role("link", name="Next").click()
     root.sees("order/100", "20 of 20 keys")
@@ -211,6 +211,8 @@ def check_other_stores(root):
     root.page.locator(".plot").hover()
     expect(root.page.locator("#tip")).to_contain_text(re.compile(r"UTC\s+[\d.]+ m?s"))
     root.screenshot("sources")
+    # The console does not list its own requests.
+    redis(cluster, "redis-cli", "--user", "root", "--pass", "secret", "-r", "1000", "hget", "order:1", "state")
     for path, text in ("clients", "Requests/s"), ("slow", "Slow requests"), ("audit?find=anna", "UserGrantRole"):
         root.open(path, text)
         root.screenshot(path.split("?")[0])
@@ -301,7 +303,7 @@ def test_pages(cluster, postgres, visit):
     root = visit(0, "root")
     check_overview(root)
     check_queue(root)
-    check_other_stores(root)
+    check_other_stores(cluster, root)
     root.page.close()
     check_permissions(cluster, visit)
     check_faults(cluster, visit, leader)

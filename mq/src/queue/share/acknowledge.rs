@@ -260,7 +260,9 @@ impl Acknowledger<'_> {
                 let own_index = self.place.name.index;
                 let posted = queue.append_dead_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if let Ok(content) = posted {
-                    if rules.copies_records && content == Content::Nothing {
+                    // A deleted record has been reported as discarded already.
+                    let is_deleted = offset < self.place.offsets.start;
+                    if is_deleted || (rules.copies_records && content == Content::Nothing) {
                         self.uncopied.add(offset, 1);
                     }
                     self.failed.add(offset, 1);

@@ -19,7 +19,7 @@ impl Queue {
             let members = self.shares.share_groups.get(id).map(|share_group| {
                 share_group.members.values().filter(|member| member.expires_ms > now_ms).count() as u32
             });
-            Backlog { group_id: id.clone(), members, partitions: self.partition_backlogs(id).collect() }
+            Backlog { group_id: id.clone(), members, partitions: self.partition_backlogs(id, now_ms).collect() }
         });
         page(backlogs)
     }
@@ -27,38 +27,48 @@ impl Queue {
     /// Lists the share group's start offset and lag in each of this group's partitions.
     pub(super) fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {
         let mut topics = Vec::<ShareOffsetsTopic>::new();
-        for PartitionBacklog { topic: name, index, start_offset, lag, .. } in self.partition_backlogs(group_id) {
-            let partition = ShareOffsetsPartition { partition_index: index, start_offset, lag, ..Default::default() };
-            if let Some(last) = topics.last_mut().filter(|last| last.topic_name == name) {
+        for (name, window) in self.shares.windows.get(group_id).into_iter().flatten() {
+            let Some((start_offset, lag)) = self.start_and_lag(name, window) else { continue };
+            let partition_index = name.index;
+            let partition = ShareOffsetsPartition { partition_index, start_offset, lag, ..Default::default() };
+            if let Some(last) = topics.last_mut().filter(|last| last.topic_name == name.topic) {
                 last.partitions.push(partition);
-            } else if let Some(topic) = self.topic(&name) {
+            } else if let Some(topic) = self.topic(&name.topic) {
                 let topic_id = u128::from_be_bytes(topic.id);
-                topics.push(ShareOffsetsTopic { topic_name: name, topic_id, partitions: vec![partition] });
+                let topic_name = name.topic.clone();
+                topics.push(ShareOffsetsTopic { topic_name, topic_id, partitions: vec![partition] });
             }
         }
         topics
     }
 
-    fn partition_backlogs(&self, group_id: &str) -> impl Iterator<Item = PartitionBacklog> {
+    fn partition_backlogs(&self, group_id: &str, now_ms: u64) -> impl Iterator<Item = PartitionBacklog> {
         let windows = self.shares.windows.get(group_id).into_iter().flatten();
-        windows.filter_map(|(partition, window)| self.backlog_of(partition, window))
+        windows.filter_map(move |(name, window)| {
+            let (start_offset, lag) = self.start_and_lag(name, window)?;
+            let discarded = self.discarded(name, window, now_ms);
+            Some(PartitionBacklog { topic: name.topic.clone(), index: name.index, start_offset, lag, discarded })
+        })
     }
 
-    fn backlog_of(
-        &self,
-        TopicPartition { topic, index }: &TopicPartition,
-        window: &Window,
-    ) -> Option<PartitionBacklog> {
+    /// Returns the first offset that is not done, and the number of records that are not.
+    fn start_and_lag(&self, TopicPartition { topic, index }: &TopicPartition, window: &Window) -> Option<(i64, i64)> {
         let offsets = self.offsets(topic, *index)?;
         let gaps = self.gaps(topic, *index);
         let start_offset = gaps.skip(window.start().max(offsets.start));
-        let open = window.spans(offsets.clone()).filter(|(_, span)| !span.is_done);
-        let lag = open.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
-        // The window counts deleted records at the next poll, but the lag falls at once. Without this, an outage of
-        // all consumers would hide the loss. A record with a lock can still be accepted.
-        let deleted = window.spans(0..offsets.start).filter(|(_, span)| !span.is_done && span.locked_until_ms == 0);
-        let deleted: i64 = deleted.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
-        let discarded = window.discarded.saturating_add_signed(deleted);
-        Some(PartitionBacklog { topic: topic.clone(), index: *index, start_offset, lag, discarded })
+        let open = window.spans(offsets).filter(|(_, span)| !span.is_done);
+        Some((start_offset, open.map(|(offsets, _)| gaps.count_outside(offsets)).sum()))
+    }
+
+    /// Counts the records that the share group has discarded, or that were deleted before it had processed them.
+    ///
+    /// The window counts deleted records only at the next poll, but the lag falls at once. So they are added here, or
+    /// an outage of all consumers would hide the loss. A record that is locked at `now_ms` can still be accepted.
+    pub(super) fn discarded(&self, partition: &TopicPartition, window: &Window, now_ms: u64) -> u64 {
+        let TopicPartition { topic, index } = partition;
+        let log_start = self.offsets(topic, *index).map_or(0, |offsets| offsets.start);
+        let lost = window.spans(0..log_start).filter(|(_, span)| !span.is_done && span.locked_until_ms <= now_ms);
+        let gaps = self.gaps(topic, *index);
+        window.discarded.saturating_add_signed(lost.map(|(offsets, _)| gaps.count_outside(offsets)).sum())
     }
 }

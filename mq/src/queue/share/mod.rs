@@ -114,8 +114,13 @@ impl Queue {
         for (partition, offset) in starts {
             let Some(place) = self.local_partition(*partition) else { continue };
             // Replacing a window needs no more memory. A new one is omitted if the share group is at its memory limit.
-            if self.shares.window(group_id, &place).is_some() || self.shares.has_capacity(group_id) {
-                self.shares.put_window(group_id, place.name, Window::new(*offset));
+            let old = self.shares.window(group_id, &place);
+            if old.is_some() || self.shares.has_capacity(group_id) {
+                // Records that were deleted before the reset are not discarded by it.
+                let mut window = Window::new(place.offsets.start.max(*offset));
+                // The count is exported as a counter, so it must not fall. The reset ends every lock.
+                window.discarded = old.map_or(0, |old| self.discarded(&place.name, old, u64::MAX));
+                self.shares.put_window(group_id, place.name, window);
             }
         }
     }

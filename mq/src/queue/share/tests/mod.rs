@@ -374,21 +374,47 @@ fn each_record_that_is_neither_accepted_nor_kept_is_counted_once() {
     assert_eq!(discarded(all), 6);
 }
 
+fn reported_as_discarded(all: &Cluster) -> u64 {
+    let backlogs = all.queues[0].share_backlogs("", all.now_ms);
+    backlogs.iter().flat_map(|backlog| &backlog.partitions).map(|it| it.discarded).sum()
+}
+
+fn delete_below(all: &mut Cluster, offset: i64) {
+    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(offset) }).unwrap();
+}
+
 #[test]
 fn deleted_records_are_reported_as_discarded_before_any_consumer_polls() {
     let all = &mut Cluster::new();
-    let reported = |all: &Cluster| {
-        let backlogs = all.queues[0].share_backlogs("", all.now_ms);
-        backlogs.iter().flat_map(|backlog| &backlog.partitions).map(|it| it.discarded).sum::<u64>()
-    };
     all.produce(0, 9);
-    assert_eq!(all.poll("a", 2), firsts(0..2));
-    all.queues[0].delete_records(&DeleteRecords { topic: "t".into(), partition: 0, below: Some(8) }).unwrap();
-    assert_eq!(reported(all), 6);
+    assert_eq!(all.poll("a", 3), firsts(0..3));
+    delete_below(all, 8);
+    assert_eq!(reported_as_discarded(all), 5);
 
     all.ack("a", &[(0..2, Accept)]).unwrap();
+    all.now_ms += LOCK_MS;
+    assert_eq!(reported_as_discarded(all), 6);
     assert_eq!(all.poll("a", 9), firsts(8..9));
-    assert_eq!(reported(all), 6);
+    assert_eq!(reported_as_discarded(all), 6);
+}
+
+#[test]
+fn the_count_of_discarded_records_survives_a_late_dead_letter_and_a_reset() {
+    let all = &mut Cluster::new();
+    all.rules.copies_records = false;
+    all.produce(0, 3);
+    for delivery in 1..=all.rules.deliveries_max {
+        assert_eq!(all.poll("a", 1), [(0, delivery)]);
+        all.now_ms += LOCK_MS;
+    }
+    delete_below(all, 2);
+    assert_eq!(reported_as_discarded(all), 2);
+
+    all.ack("a", &[]).unwrap();
+    assert_eq!((all.letters().len(), reported_as_discarded(all)), (1, 2));
+    assert_eq!(all.reset(Reset { starts: [((all.topic_id, 0), 0)].into(), ..Reset::default() }), ErrorCode::NONE);
+    all.deliver_all();
+    assert_eq!((all.start_and_lag(0), reported_as_discarded(all)), (Some((2, 1)), 2));
 }
 
 #[test]

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use triune_console::{StartFiles, UnusableFile};
 #[cfg(feature = "cli")]
 use triune_listener::tls::Certificates;
+#[cfg(feature = "cli")]
+use triune_storage::layout;
 
 #[cfg(feature = "cli")]
 use super::error::ConfigError;
@@ -79,15 +81,16 @@ impl ConfigFile {
             return Err(format!("{key} has changed, so the member would not start with its data"));
         }
         if changed.contains(&"peer.transport") {
-            return Err("peer.transport has changed, so the other members could not connect".to_owned());
+            return Err("peer.transport has changed, so all members must restart together".to_owned());
         }
-        let is_ordinary = self.running.iter().any(|it| it.key == "standby.url" && it.value.is_empty());
-        if is_ordinary && changed.contains(&"standby.url") {
-            return Err("standby.url is new, but a standby needs an empty data directory".to_owned());
+        if next.standby.url.is_some() && !next.node.data_dir.join(layout::STANDBY).exists() {
+            return Err("this member never was a standby, so remove standby.url".to_owned());
         }
         for (_, addr) in next.listeners() {
-            // With port 0, because this member may be using the real one.
-            TcpListener::bind((addr.ip(), 0)).map_err(|error| format!("cannot listen on {addr}: {error}"))?;
+            // This member may be using the real port.
+            let mut probe = addr;
+            probe.set_port(0);
+            TcpListener::bind(probe).map_err(|error| format!("cannot listen on {addr}: {error}"))?;
         }
         let peers = next.tls.peers(next.peer_port().advertise.clone());
         Certificates::load(next.tls.clients(), peers).map_err(first_line)?;

@@ -87,7 +87,7 @@ fn an_invalid_edit_of_the_configuration_file_makes_a_restart_unsafe() {
         ("[auth]\nroot_password_file = 'missing-password'\n", "missing-password"),
         ("[consensus]\nprotocol = 'zab'\n", "consensus.protocol has changed"),
         ("[peer]\ntransport = 'grpc'\n", "peer.transport has changed"),
-        ("[standby]\nurl = '/archive'\n", "a standby needs an empty data directory"),
+        ("[standby]\nurl = '/archive'\n", "remove standby.url"),
     ] {
         fs::write(&file, edit).unwrap();
         let text = await_check(&cluster, &[], RESTART_UNSAFE);

@@ -22,7 +22,7 @@ pub(super) struct Setup {
     pub(super) client_mean: Nanos,
     /// The mean duration of a sync.
     pub(super) sync_mean: Nanos,
-    /// Whether a snapshot takes seconds to serialize, while the replica goes on.
+    /// Whether a snapshot takes seconds to serialize, while the replica continues.
     pub(super) slow_snapshots: bool,
     /// Whether clients request leadership transfers.
     pub(super) transfers: bool,

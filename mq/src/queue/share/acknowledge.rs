@@ -123,7 +123,7 @@ impl Queue {
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
         let mut limit = window.limit(&op.rules, has_capacity);
         let mut deleted = Tally::default();
-        for requested in &acquisition.ranges {
+        for requested in acquisition.ranges.iter().flat_map(|range| range.after_deletion(place.offsets.start)) {
             // Another consumer may have acquired some of the records since the proposer saw them.
             let spans = window.spans(requested.offsets.start..requested.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
@@ -138,8 +138,7 @@ impl Queue {
                     }
                     if offsets.start < place.offsets.start {
                         let gaps = self.gaps(&place.name.topic, place.name.index);
-                        let count = gaps.count_outside(offsets.start..offsets.end.min(place.offsets.start));
-                        deleted.add(offsets.start, count);
+                        deleted.add(offsets.start, gaps.count_outside(offsets.clone()));
                     }
                     window.set(offsets, Span::DONE);
                     continue;

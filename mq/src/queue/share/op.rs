@@ -224,6 +224,17 @@ impl Op {
     }
 }
 
+impl OffsetRange {
+    /// Splits the range at the log's start, which may have moved since the proposer read it. Either part may be empty.
+    pub(super) fn after_deletion(&self, log_start: i64) -> [Self; 2] {
+        let Range { start, end } = self.offsets;
+        [
+            Self { offsets: start..end.min(log_start), has_records: false },
+            Self { offsets: start.max(log_start)..end, has_records: self.has_records },
+        ]
+    }
+}
+
 impl PartitionAcks {
     /// Returns whether these acknowledgements can make a record fail. A release does that after the last delivery.
     pub(crate) fn may_fail(&self) -> bool {

@@ -399,6 +399,18 @@ fn deleted_records_are_reported_as_discarded_before_any_consumer_polls() {
 }
 
 #[test]
+fn a_record_that_is_deleted_between_its_read_and_its_acquisition_stays_discarded() {
+    let all = &mut Cluster::new();
+    all.produce(0, 5);
+    let offer = all.offer(0, 5, false).unwrap();
+    delete_below(all, 3);
+    assert_eq!(reported_as_discarded(all), 3);
+
+    assert_eq!(all.acquire("a", &offer), firsts(3..5));
+    assert_eq!(reported_as_discarded(all), 3);
+}
+
+#[test]
 fn the_count_of_discarded_records_survives_a_late_dead_letter_and_a_reset() {
     let all = &mut Cluster::new();
     all.rules.copies_records = false;

@@ -105,17 +105,17 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
     measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
     measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
 
-    host.add_store::<CacheStore>(store_limits(settings, host.settings().memory));
+    host.add_store::<CacheStore>(store_limits(settings, host.settings().memory, maxmemory));
     host.add_store::<CacheDecisions>(());
     host.reserve_request_bytes(settings.request_bytes_max);
     Ok(cache)
 }
 
-fn store_limits(settings: &Settings, memory: MemoryBudget) -> Limits {
+fn store_limits(settings: &Settings, memory: MemoryBudget, maxmemory: u64) -> Limits {
     Limits {
         turn_budget: Budget(20_000_000),
         policy: settings.maxmemory_policy,
-        maxmemory: settings.maxmemory.bytes(memory),
+        maxmemory,
         taken_bytes_max: memory.buffer_bytes(Limits::default().taken_bytes_max),
     }
 }

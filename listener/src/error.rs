@@ -45,3 +45,22 @@ pub enum ServeError {
     #[error("cannot start the {0}'s thread")]
     Thread(&'static str, #[source] io::Error),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_fits_the_cause() {
+        for (kind, remedy) in [
+            (io::ErrorKind::AddrInUse, "stop the process that uses it"),
+            (io::ErrorKind::AddrNotAvailable, "give this machine that address"),
+            (io::ErrorKind::PermissionDenied, "allow this user to bind that port"),
+        ] {
+            let error = BindError { port: "redis", addr: ([192, 0, 2, 1], 80).into(), source: kind.into() };
+            let expected =
+                format!("redis listener: cannot listen on 192.0.2.1:80: {remedy}, or choose another --redis-addr");
+            assert_eq!(error.to_string(), expected);
+        }
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,35 @@ use crate::redis::{Redis, one_member};
 use crate::sources::database;
 
 const SERVER: Server = Server::Triune { disk: "real" };
-/// The time between two rounds of a known load. A round has four writes in a row, which must fit on a busy machine.
-const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest time between two rounds of a load.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// The time over which a load's rate is averaged.
+const LOAD_WINDOW: Duration = Duration::from_secs(10);
+
+/// When the rounds of a load have ended. A busy machine has fewer, so a test compares the figures with these.
+#[derive(Default)]
+struct Rounds(Mutex<Vec<Instant>>);
+
+impl Rounds {
+    fn per_s(&self) -> f64 {
+        let recent = self.0.lock().unwrap().iter().filter(|end| end.elapsed() < LOAD_WINDOW).count();
+        recent as f64 / LOAD_WINDOW.as_secs_f64()
+    }
+}
+
+/// Repeats `round` until `check` returns.
+fn under_load(mut round: impl FnMut(), check: impl FnOnce(&Rounds) + Send) {
+    let rounds = Rounds::default();
+    thread::scope(|scope| {
+        let check = scope.spawn(|| check(&rounds));
+        while !check.is_finished() {
+            let began = Instant::now();
+            round();
+            rounds.0.lock().unwrap().push(Instant::now());
+            thread::sleep(ROUND_INTERVAL.saturating_sub(began.elapsed()));
+        }
+    });
+}
 
 /// Waits until the first page of each running member has a value of this figure that is accepted.
 fn await_figure(cluster: &Cluster, label: &str, accepts: impl Fn(&str) -> bool) {
@@ -30,10 +58,10 @@ fn number(figure: &str, unit: &str) -> Option<f64> {
 }
 
 /// Waits until each member shows about this many commits per second. The load must have just begun.
-fn await_commit_rate(cluster: &Cluster, per_s: f64) {
+fn await_commit_rate(cluster: &Cluster, per_s: impl Fn() -> f64) {
     // A rate that only passes the right value on its way up must not count. A source's window has up to 15 seconds.
     let settled_at = Instant::now() + Duration::from_secs(16);
-    await_figure(cluster, "Commits", |it| Instant::now() > settled_at && is_close(number(it, "/s"), per_s));
+    await_figure(cluster, "Commits", |it| Instant::now() > settled_at && is_close(number(it, "/s"), per_s()));
 }
 
 /// Whether a rate is known, and within a tenth of the expected one.
@@ -109,18 +137,12 @@ fn the_counts_of_keys_and_offsets_are_those_of_a_known_load() {
 fn commits_are_the_sum_of_the_members_without_failed_guards() {
     let cluster = Cluster::start(SERVER);
     let mut clients = [0, 1].map(|member| Redis::connect(&cluster.redis_addrs()[member]));
-    thread::scope(|scope| {
-        let check = scope.spawn(|| await_commit_rate(&cluster, 4.0));
-        let mut due = Instant::now();
-        while !check.is_finished() {
-            for redis in &mut clients {
-                redis.call("MULTI;KV.PUT row 1;SET a 1;EXEC;MULTI;KV.CHECK row MOD 1;KV.PUT row 2;SET a 2;EXEC");
-            }
-            // After a delay, the load catches up.
-            due += ROUND_INTERVAL;
-            thread::sleep(due.saturating_duration_since(Instant::now()));
+    let round = || {
+        for redis in &mut clients {
+            redis.call("MULTI;KV.PUT row 1;SET a 1;EXEC;MULTI;KV.CHECK row MOD 1;KV.PUT row 2;SET a 2;EXEC");
         }
-    });
+    };
+    under_load(round, |rounds| await_commit_rate(&cluster, || 2.0 * rounds.per_s()));
 }
 
 #[test]
@@ -136,37 +158,31 @@ fn request_and_byte_rates_are_the_sum_of_the_members() {
     let pipeline = format!("SET a {value};GET a;GET a");
     let order = produce("orders", batch(vec![0; 16 << 10]));
 
-    let check = || {
+    let round = || {
+        for (redis, producer) in caches.iter_mut().zip(&mut producers) {
+            redis.call(&pipeline);
+            producer.produce(&order).unwrap();
+        }
+    };
+    under_load(round, |rounds| {
+        let matches = |rate, per_round: f64| is_close(rate, per_round * rounds.per_s());
         // A rate that only passes the right value on its way up must not count. The windows have up to 20 seconds.
         let settled_at = Instant::now() + Duration::from_secs(21);
         until("the windows are full", || (Instant::now() > settled_at).then_some(()));
-        for (caption, per_s) in [("Redis commands per second", 12.0), ("Kafka requests per second", 4.0)] {
-            until(caption, || is_close(plotted_rate(&page_at(&cluster, 2, "/"), caption), per_s).then_some(()));
+        for (caption, per_round) in [("Redis commands per second", 6.0), ("Kafka requests per second", 2.0)] {
+            until(caption, || matches(plotted_rate(&page_at(&cluster, 2, "/"), caption), per_round).then_some(()));
         }
         // `test` is the producers' client ID. Bytes count in both directions.
-        for (name, per_s, kib_per_s) in [("shop", 12.0, 48.0), ("test", 4.0, 64.0), ("orders", 4.0, 64.0)] {
+        for (name, per_round, kib_per_round) in [("shop", 6.0, 24.0), ("test", 2.0, 32.0), ("orders", 2.0, 32.0)] {
             until(&format!("{name} has its rates"), || {
                 let (requests, kib) = row_rates(&page_at(&cluster, 2, "/clients"), name)?;
-                (is_close(Some(requests), per_s) && is_close(kib, kib_per_s)).then_some(())
+                (matches(Some(requests), per_round) && matches(kib, kib_per_round)).then_some(())
             });
         }
         until("the topic has its rate of records", || {
             let rate = column(&page_at(&cluster, 2, "/topics"), "Records/s").pop()?;
-            is_close(rate.parse().ok(), 4.0).then_some(())
+            matches(rate.parse().ok(), 2.0).then_some(())
         });
-    };
-    thread::scope(|scope| {
-        let check = scope.spawn(check);
-        let mut due = Instant::now();
-        while !check.is_finished() {
-            for (redis, producer) in caches.iter_mut().zip(&mut producers) {
-                redis.call(&pipeline);
-                producer.produce(&order).unwrap();
-            }
-            // After a delay, the load catches up.
-            due += ROUND_INTERVAL;
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-        }
     });
 }
 
@@ -209,7 +225,7 @@ fn a_source_counts_its_transactions_and_lags_while_it_is_blocked() {
     postgres.sql("CREATE TABLE load AS SELECT 0 AS sent, true AS is_running");
     thread::scope(|scope| {
         scope.spawn(|| postgres.sql(load));
-        await_commit_rate(&cluster, 100.0);
+        await_commit_rate(&cluster, || 100.0);
         postgres.sql("UPDATE load SET is_running = false");
     });
     let sent = postgres.sql("SELECT sent FROM load");

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from sources.source import CACHE_DATABASE, MEMBER_FLAGS, POSTGRES_SETTINGS, Source, on_each_version
-from support import HOST, install
+from support import HOST
 
 TABLES = "calls", "commits", "state", "applied", "rejected"
 # Like an online rewrite, it leaves a table that is empty for every older snapshot.
@@ -33,7 +33,6 @@ def test_rewrites_lose_no_event(new_cluster, new_postgres, rewrite):
     cluster = source.cluster
     source.create_topic("events")
     if rewrite == "pg_repack":
-        install.debian([f"postgresql-{source.postgres.programs.parent.name}-repack"])
         source.run("postgres", "CREATE EXTENSION pg_repack")
     done = threading.Event()
 

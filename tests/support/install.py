@@ -153,7 +153,7 @@ def kafka():
 
 
 def postgres(version="system"):
-    """PostgreSQL and PgBouncer. TRIUNE_POSTGRES_DIR overrides the system's version."""
+    """PostgreSQL and PgBouncer. TRIUNE_POSTGRES_DIR overrides the system's version, which also gets pg_repack."""
 
     def installed():
         return sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[-3]))
@@ -166,7 +166,10 @@ def postgres(version="system"):
         return Path(directory)
     if not installed():
         debian(["postgresql"])
-    return installed()[-1].parent
+    directory = installed()[-1].parent
+    # This package can upgrade the server's files, which would break a server that is running.
+    debian([f"postgresql-{directory.parent.name}-repack"])
+    return directory
 
 
 def mariadb():

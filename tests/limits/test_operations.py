@@ -22,6 +22,9 @@ from support.cluster import TIMEOUT_SECONDS, background
 
 pytestmark = pytest.mark.long
 
+# Below about 1,900 files, a member would reserve only half of them.
+FILES_MAX = 2_048
+
 
 def test_members(new_cluster):
     """125 members are added to three. Only the last of them runs, because 50 idle members already need a core."""
@@ -66,8 +69,7 @@ def test_data_groups(cluster):
 
 
 def test_open_files(single, enter):
-    """Below 1,800 files, a member would reserve only half of them."""
-    single.start_all(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (2_000, 2_000)))
+    single.start_all(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (FILES_MAX, FILES_MAX)))
 
     def is_served(port, request, reply, number):
         client = enter(dial(single, 0, port, f"127.0.1.{1 + number % 250}"))
@@ -78,12 +80,12 @@ def test_open_files(single, enter):
     api_versions = ApiVersionsRequest[0]()
     api_versions.with_header(correlation_id=int.from_bytes(b"echo", "big"))
     for port, request, reply, count in [
-        ("redis", b"PING\r\n", b"+PONG", 995),
+        ("redis", b"PING\r\n", b"+PONG", 980),
         ("kafka", api_versions.encode(header=True, framed=True), b"echo", 95),
     ]:
         assert all(is_served(port, request, reply, number) for number in range(count))
     assert not is_served("redis", b"PING\r\n", b"+PONG", 0)
-    assert single.metric(0, 'triune_limit_max{limit="open_files"}') == 2_000 - 896
+    assert single.metric(0, 'triune_limit_max{limit="open_files"}') == FILES_MAX * 31 // 32 - 896
 
 
 async def test_outbox(new_cluster):
@@ -152,25 +154,16 @@ def test_console_values(cluster):
     assert cluster.page(member, "/cache?key=s").count("stream-field") == 100
 
 
-def test_console_partitions(cluster):
+def test_console_has_no_limit_on_partitions_and_offsets(cluster):
+    """The names are listed in their order, so the last ones come after 20,000 rows."""
     broker = Broker.start(cluster)
-    broker.create(FAMILIES[:2], 10_000)
-    assert "too many partitions" not in cluster.page(broker.member, "/topics")
-    broker.create(["more"])
-    cluster.until("the list is truncated", lambda: "too many partitions" in cluster.page(broker.member, "/topics"))
-
-
-def test_console_offsets(cluster):
-    broker = Broker.start(cluster)
-    broker.create(["t"], 10_000)
+    broker.create(["a", "t"], 10_000)
+    broker.create(["very-last"])
     for group in FAMILIES[:2]:
-        commit(broker, group, range(9_999), "")
-    assert "too many partitions or offsets" not in cluster.page(broker.member, "/consumer-groups")
-    commit(broker, FAMILIES[0], [9_999], "")
-    cluster.until(
-        "the list is truncated",
-        lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups"),
-    )
+        commit(broker, group, range(10_000), "")
+    commit(broker, "the-last-group", [0], "")
+    for path, name in ("/topics", "very-last"), ("/consumer-groups", "the-last-group"):
+        cluster.until(f"{name} is listed", lambda: name in cluster.page(broker.member, path))
 
 
 def test_console_scan(single):

@@ -38,7 +38,7 @@ class Project:
         (self.directory / "main.tf").write_text(text)
 
     def apply(self, added=0, changed=0):
-        # The provider's concurrent requests can fail on any server; see findings/sarama-controller-is-not-yet-connected.sh.
+        # Concurrent requests can fail on any server: see findings/sarama-controller-is-not-yet-connected.sh.
         command = [f"{self.home}/tofu/bin/tofu", "apply", "-auto-approve", "-no-color", "-parallelism=1"]
         environment = os.environ | {"TF_CLI_CONFIG_FILE": str(self.directory / "tofurc")}
         done = run(command, cwd=self.directory, env=environment, capture_output=True, text=True, timeout=300)

@@ -35,6 +35,24 @@ fn a_stale_vote_costs_an_attempt_until_the_time_is_up() {
 }
 
 #[test]
+fn a_busy_group_is_tried_again_only_after_a_late_attempt() {
+    let meet_busy_group = |coordinator: &mut Coordinator, seconds| {
+        calls(step(coordinator, seconds, vec![vote(), Err(RequestError::Busy)]));
+        step(coordinator, seconds, vec![Ok(CacheReply::Done)])
+    };
+    let is_busy = |next| matches!(next, Next::Done(Err(Error::Rejected(RequestError::Busy))));
+    assert!(is_busy(meet_busy_group(&mut preparing().0, 0)));
+
+    let (mut coordinator, _) = preparing();
+    calls(step(&mut coordinator, 1, vec![vote(), Err(RequestError::TimedOut)]));
+    step(&mut coordinator, 2, vec![Ok(CacheReply::Done), Err(RequestError::TimedOut)]);
+    prepare(&mut coordinator);
+    assert!(matches!(meet_busy_group(&mut coordinator, 2), Next::Pause(_)));
+    prepare(&mut coordinator);
+    assert!(is_busy(meet_busy_group(&mut coordinator, 10)));
+}
+
+#[test]
 fn the_user_needs_the_permissions_for_the_command_and_no_others() {
     let (_, prepares) = preparing();
     for (rules, is_denied) in [("~a ~c +mset", false), ("~c +mset", true), ("~* +@all -mset", true)] {
@@ -49,12 +67,17 @@ fn preparing() -> (Coordinator, Vec<Call>) {
     let mut transaction = Transaction::default();
     transaction.push::<Txn>(Branch::Success, Step::command(8, &["MSET", "c", "1", "a", "1"].map(Into::into)).unwrap());
     let mut coordinator = Coordinator::new(transaction, Options::default(), 1, true);
-    step(&mut coordinator, 0, Vec::new());
+    let prepares = prepare(&mut coordinator);
+    (coordinator, prepares)
+}
+
+/// Begins an attempt, and returns its prepares.
+fn prepare(coordinator: &mut Coordinator) -> Vec<Call> {
+    step(coordinator, 0, Vec::new());
     let mut routing = Routing::default();
     routing.layout.map = routing.layout.map.with_database(8).spread(&[0, 2000, 2001].map(GroupId));
     let slots = CacheReply::Slots(Box::new(routing));
-    let prepares = calls(step(&mut coordinator, 0, vec![Ok(slots)]));
-    (coordinator, prepares)
+    calls(step(coordinator, 0, vec![Ok(slots)]))
 }
 
 fn step(coordinator: &mut Coordinator, seconds: u64, answers: Vec<Result<CacheReply, RequestError>>) -> Next {

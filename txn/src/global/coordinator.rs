@@ -358,6 +358,10 @@ impl Coordinator {
 
     /// Starts another attempt after one that changed nothing, or ends the transaction if `rejection` is final.
     fn retry(&mut self, now: Now, rejection: RequestError) -> Next {
+        // The prepare of a late attempt can still be on its way through a log, and take the capacity that this one needs.
+        if rejection == RequestError::Busy && self.has_been_late() && !self.is_abandoned && !self.has_given_up(now) {
+            return Next::Pause(RETRY_PAUSE);
+        }
         let Some(&reason) = rejection.as_own::<RetryReason>() else {
             return Next::Done(Err(Error::Rejected(rejection)));
         };
@@ -405,6 +409,10 @@ impl Coordinator {
 
     fn time_left(&self, now: Now) -> Option<Nanos> {
         self.options.wait.timeout.map(|timeout| timeout.since(now.elapsed))
+    }
+
+    const fn has_been_late(&self) -> bool {
+        self.lock_ms > LOCK_MS_MIN
     }
 
     fn has_given_up(&self, now: Now) -> bool {

@@ -69,7 +69,7 @@ pub struct Port {
 /// If a setting is invalid, or the thread cannot start.
 pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Result<CacheService, ServeError> {
     settings.validate()?;
-    let maxmemory = settings.maxmemory.bytes(host.settings().memory);
+    let store_limits = store_limits(settings, host.settings().memory);
     let window_ms = settings.invalidation_window.as_millis().try_into().unwrap_or(u64::MAX);
     host.set_replicated_limit(limits::INVALIDATION_WINDOW_MS, window_ms);
 
@@ -77,7 +77,7 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
         CacheService::new(boot_time, Arc::clone(&host.member_client().clock), settings.cluster_database);
     host.member_client().add_extension(CurrentMaxMemory(Arc::clone(&inbox.shared.txn_bytes_max)));
     host.member_client().add_extension::<Arc<dyn Forwarder>>(Arc::new(cache.clone()));
-    let server = server_settings(host, settings, maxmemory);
+    let server = server_settings(host, settings, store_limits.maxmemory);
     let logins = listeners.logins().clone();
     let recorder = listeners.requests().add_port(PROTOCOL.name);
 
@@ -105,17 +105,17 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, settings: &Settings)
     measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
     measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
 
-    host.add_store::<CacheStore>(store_limits(settings, host.settings().memory, maxmemory));
+    host.add_store::<CacheStore>(store_limits);
     host.add_store::<CacheDecisions>(());
     host.reserve_request_bytes(settings.request_bytes_max);
     Ok(cache)
 }
 
-fn store_limits(settings: &Settings, memory: MemoryBudget, maxmemory: u64) -> Limits {
+fn store_limits(settings: &Settings, memory: MemoryBudget) -> Limits {
     Limits {
         turn_budget: Budget(20_000_000),
         policy: settings.maxmemory_policy,
-        maxmemory,
+        maxmemory: settings.maxmemory.bytes(memory),
         taken_bytes_max: memory.buffer_bytes(Limits::default().taken_bytes_max),
     }
 }

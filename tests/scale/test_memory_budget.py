@@ -170,7 +170,13 @@ def delete_all(members):
     cluster = members.cluster
     cluster.until("the cache is empty", lambda: not members.redis([(b"FLUSHDB",)]))
     deleted = members.await_etcd("kv/deleterange", {"key": text(b"\0"), "range_end": text(b"\0")})
-    members.await_etcd("kv/compaction", {"revision": deleted["header"]["revision"]})
+
+    def is_compacted():
+        # A store that nears its quota compacts itself, and may be first.
+        response = members.etcd("kv/compaction", {"revision": deleted["header"]["revision"]})
+        return "header" in response or "has been compacted" in response["message"]
+
+    cluster.until("the history is compacted", is_compacted)
     alarms = members.await_etcd("maintenance/alarm", {"action": "GET"}).get("alarms", [])
     for alarm in alarms:
         members.await_etcd("maintenance/alarm", {"action": "DEACTIVATE", **alarm})

@@ -35,7 +35,7 @@ fn a_stale_vote_costs_an_attempt_until_the_time_is_up() {
 }
 
 #[test]
-fn a_busy_group_is_tried_again_only_after_a_late_attempt() {
+fn a_busy_group_is_tried_again_only_after_an_unanswered_prepare() {
     let meet_busy_group = |coordinator: &mut Coordinator, seconds| {
         calls(step(coordinator, seconds, vec![vote(), Err(RequestError::Busy)]));
         step(coordinator, seconds, vec![Ok(CacheReply::Done)])
@@ -47,7 +47,8 @@ fn a_busy_group_is_tried_again_only_after_a_late_attempt() {
     calls(step(&mut coordinator, 1, vec![vote(), Err(RequestError::TimedOut)]));
     step(&mut coordinator, 2, vec![Ok(CacheReply::Done), Err(RequestError::TimedOut)]);
     prepare(&mut coordinator);
-    assert!(matches!(meet_busy_group(&mut coordinator, 2), Next::Pause(_)));
+    let next = meet_busy_group(&mut coordinator, 2);
+    assert!(matches!(next, Next::Pause(pause) if pause >= Nanos::from_millis(500)), "{next:?}");
     prepare(&mut coordinator);
     assert!(is_busy(meet_busy_group(&mut coordinator, 10)));
 }

@@ -48,6 +48,8 @@ pub struct Coordinator {
     is_ordered: bool,
     /// Whether the client has disconnected.
     is_abandoned: bool,
+    /// Whether a group has left a prepare of an earlier attempt unanswered.
+    has_unanswered_prepare: bool,
     /// How long the next attempt may lock keys without a decision.
     lock_ms: u64,
     phase: Phase,
@@ -131,6 +133,7 @@ impl Coordinator {
             locates: is_spread,
             is_ordered: false,
             is_abandoned: false,
+            has_unanswered_prepare: false,
             lock_ms: LOCK_MS_MIN,
             phase: Phase::Ready,
         }
@@ -347,6 +350,7 @@ impl Coordinator {
 
     /// Phase 2 of an attempt that has no decision and will get none. The `silent` groups may have locks too.
     fn abort(&mut self, now: Now, attempt: &Attempt, silent: Vec<GroupId>, reason: RequestError) -> Next {
+        self.has_unanswered_prepare |= !silent.is_empty();
         let prepared = attempt.votes.keys().copied().chain(silent);
         let calls: Vec<Call> = prepared.map(|group| attempt.finish(group, None)).collect();
         if calls.is_empty() {
@@ -358,9 +362,12 @@ impl Coordinator {
 
     /// Starts another attempt after one that changed nothing, or ends the transaction if `rejection` is final.
     fn retry(&mut self, now: Now, rejection: RequestError) -> Next {
-        // The prepare of a late attempt can still be on its way through a log, and take the capacity that this one needs.
-        if rejection == RequestError::Busy && self.has_been_late() && !self.is_abandoned && !self.has_given_up(now) {
-            return Next::Pause(RETRY_PAUSE);
+        // An unanswered prepare can still be on its way through a log, and take the capacity that this attempt needed.
+        // The member may also be overloaded, so the pause is long and random.
+        let may_be_own_load = rejection == RequestError::Busy && self.has_unanswered_prepare;
+        if may_be_own_load && !self.is_abandoned && !self.has_given_up(now) {
+            let pause = BUSY_PAUSE_MIN.after(Nanos(self.ids.draw() % BUSY_PAUSE_MIN.0));
+            return Next::Pause(self.time_left(now).map_or(pause, |left| left.min(pause)));
         }
         let Some(&reason) = rejection.as_own::<RetryReason>() else {
             return Next::Done(Err(Error::Rejected(rejection)));
@@ -409,10 +416,6 @@ impl Coordinator {
 
     fn time_left(&self, now: Now) -> Option<Nanos> {
         self.options.wait.timeout.map(|timeout| timeout.since(now.elapsed))
-    }
-
-    const fn has_been_late(&self) -> bool {
-        self.lock_ms > LOCK_MS_MIN
     }
 
     fn has_given_up(&self, now: Now) -> bool {
@@ -465,3 +468,5 @@ const RETRY_TIME_MAX: Nanos = Nanos::from_secs(10);
 /// The timeout of an abort.
 const ABORT_WAIT: Nanos = Nanos::from_secs(1);
 const RETRY_PAUSE: Nanos = Nanos::from_millis(20);
+/// The pause after a busy group lasts up to twice as long.
+const BUSY_PAUSE_MIN: Nanos = Nanos::from_millis(500);

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from sources.source import CACHE_DATABASE, MEMBER_FLAGS, POSTGRES_SETTINGS, Source, on_each_version
-from support import HOST
+from support import HOST, install
 
 TABLES = "calls", "commits", "state", "applied", "rejected"
 # Like an online rewrite, it leaves a table that is empty for every older snapshot.
@@ -33,6 +33,7 @@ def test_rewrites_lose_no_event(new_cluster, new_postgres, rewrite):
     cluster = source.cluster
     source.create_topic("events")
     if rewrite == "pg_repack":
+        install.pg_repack(source.postgres.programs)
         source.run("postgres", "CREATE EXTENSION pg_repack")
     done = threading.Event()
 

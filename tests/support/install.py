@@ -153,7 +153,7 @@ def kafka():
 
 
 def postgres(version="system"):
-    """PostgreSQL and PgBouncer. TRIUNE_POSTGRES_DIR overrides the system's version, which also gets pg_repack."""
+    """PostgreSQL and PgBouncer. TRIUNE_POSTGRES_DIR overrides the system's version."""
 
     def installed():
         return sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda path: float(path.parts[-3]))
@@ -167,9 +167,14 @@ def postgres(version="system"):
     if not installed():
         debian(["postgresql"])
     directory = installed()[-1].parent
-    # This package can upgrade the server's files, which would break a server that is running.
-    debian([f"postgresql-{directory.parent.name}-repack"])
+    # Only one test needs it, but it can upgrade the server's files, which would break the servers of other tests.
+    if os.geteuid() == 0:
+        pg_repack(directory)
     return directory
+
+
+def pg_repack(postgres_directory):
+    debian([f"postgresql-{postgres_directory.parent.name}-repack"])
 
 
 def mariadb():

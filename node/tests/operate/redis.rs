@@ -306,9 +306,11 @@ fn the_cache_serves_again_after_a_failed_leadership_transfer() {
 fn a_command_that_runs_for_seconds_causes_no_election() {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--cache-work-max=1000000000"]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[leader(&cluster)]);
-    // One `LCS` of this string costs more than a turn's budget, so the member moves it to another thread. A shorter
+    // One `SORT` of this list costs more than a turn's budget, so the member moves it to another thread. A shorter
     // one would run within a turn, which takes 20 ms when optimised, but can outlast the election timeout when not.
-    redis.call("SETRANGE a 2499 x");
+    (0..12).for_each(|_| drop(redis.call(&format!("RPUSH words{}", " word".repeat(5_000)))));
+    // It must write. The followers skip a read, and a leader that is the only one to stall transfers its leadership.
+    let sort = "SORT words ALPHA LIMIT 0 7 STORE out;";
     let term = || {
         let status =
             async { MaintenanceClient::new(channel(&cluster.endpoints()[0])).status(StatusRequest::default()).await };
@@ -319,8 +321,8 @@ fn a_command_that_runs_for_seconds_causes_no_election() {
     let mut took = Duration::ZERO;
     while took < Duration::from_millis(2500) {
         let started = Instant::now();
-        let replies = redis.call(&format!("MULTI;DEL b;{}EXEC", "LCS a a LEN;".repeat(count)));
-        assert!(replies.ends_with(":2500"), "after {:?}: {replies}", started.elapsed());
+        let replies = redis.call(&format!("MULTI;{}EXEC", sort.repeat(count)));
+        assert!(replies.ends_with(":7"), "after {:?}: {replies}", started.elapsed());
         took = started.elapsed();
         count += count / 2 + 1;
     }

@@ -48,7 +48,7 @@ pub struct Coordinator {
     is_ordered: bool,
     /// Whether the client has disconnected.
     is_abandoned: bool,
-    /// Whether a group has left a prepare of an earlier attempt unanswered.
+    /// Whether a prepare of an earlier attempt has an unknown outcome, for example because it has timed out.
     has_unanswered_prepare: bool,
     /// How long the next attempt may lock keys without a decision.
     lock_ms: u64,

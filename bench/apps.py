@@ -21,7 +21,7 @@ within minutes. During each run, another connection sets an unrelated key every 
 progress lines show that wait beside the slowest sync of a member's log, which tells a stall of the disk from others.
 
     ROUNDS        runs of each side (5)      KEYS      for `zset` and `memory` (1000000)
-    SECONDS_EACH  the length of a run (3)    JOBS      for `history` (500000)
+    SECONDS_EACH  the length of a run (5)    JOBS      for `history` (500000)
     TRIUNE        the binary (a release build)         FOLLOWER  0 leaves out the follower (1)
     CLOUD         1 gives each server a cloud's disk, and adds 1 ms to the round trip between servers (0)
 
@@ -52,7 +52,7 @@ from support.cluster import MEMBERS
 from support.processes import in_turn, log, output, proc_field, usage
 from support.servers import pids_of, redis_cli, settle, start_redis
 
-ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), float(os.getenv("SECONDS_EACH", 3))
+ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), float(os.getenv("SECONDS_EACH", 5))
 KEYS, JOBS = int(os.getenv("KEYS", 1_000_000)), int(os.getenv("JOBS", 500_000))
 CACHE = Path(os.getenv("XDG_CACHE_HOME", Path.home() / ".cache")) / "triune"
 BULLMQ = "6.7.6"

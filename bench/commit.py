@@ -2,10 +2,11 @@
 
 Both run on the three members of `triune dev`, in the order A-B-B-A. It prints a Markdown table of the medians.
 
-    LOADS   each is CLIENTS, which send as fast as they can, or CLIENTS@RATE with a fixed number of requests a second
-            ("1 64@2000 64@5000 64")
-    RUNS    pairs of runs for each load (5)
-    TRIUNE  the binary (a release build)
+    LOADS         each is CLIENTS, which send as fast as they can, or CLIENTS@RATE with a fixed number of requests a
+                  second ("1 64@2000 64@5000 64")
+    RUNS          pairs of runs for each load (5)
+    SECONDS_EACH  the length of a run (5)
+    TRIUNE        the binary (a release build)
 """
 
 import os
@@ -17,7 +18,7 @@ from support.cluster import MEMBERS, DevCluster
 from support.processes import in_turn
 from support.servers import pids_of
 
-RUNS = int(os.getenv("RUNS", 5))
+RUNS, SECONDS = int(os.getenv("RUNS", 5)), int(os.getenv("SECONDS_EACH", 5))
 LOADS = os.getenv("LOADS", "1 64@2000 64@5000 64").split()
 WORKLOADS = "put", "commit"
 COLUMNS = {
@@ -32,7 +33,7 @@ COLUMNS = {
 def compare(cluster, load):
     endpoints = [f"{HOST}:{2379 + cluster.offset + 100 * member}" for member in MEMBERS]
     clients, _, rate = load.partition("@")
-    flags = [f"--clients={clients}", "--duration=2s", "--warmup=0"]
+    flags = [f"--clients={clients}", f"--duration={SECONDS}s", "--warmup=0"]
     if rate:
         flags.append(f"--rate={rate}")
     reports = {workload: [] for workload in WORKLOADS}

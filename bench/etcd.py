@@ -1,10 +1,10 @@
 """Compares Triune's key-value store with etcd: python -m bench etcd [PART...]
 
     part    load                                                                          minutes
-    speed   puts, gets, transactions and watches, on 10,000 keys with values of 256 B     4
-    list    three clients list all keys in a loop, one at each member, while 64 put       2
-    resume  3,000 watches resume 100,000 revisions back at the leader, while one puts     2
-    memory  the memory and disk of MEMORY_KEYS keys of 16 B with values of 64 B           6
+    speed   puts, gets, transactions and watches, on 10,000 keys with values of 256 B     11
+    list    three clients list all keys in a loop, one at each member, while 64 put       3
+    resume  3,000 watches resume 100,000 revisions back at the leader, while one puts     3
+    memory  the memory and disk of MEMORY_KEYS keys of 16 B with values of 64 B           10
     log     the write-ahead log against bare writes and syncs of the same batches         1
 
 Without arguments it runs all parts. Clusters of both run concurrently with their default settings, and are measured
@@ -14,8 +14,8 @@ missed.
 
 The tables include the runs that an earlier command has left in OUT, and the argument `table` only prints those.
 
-    RUNS            runs of each side (3)                 TRIUNE   the binary (a release build)
-    SECONDS_EACH    the length of a run (3)               OUT      the directory for the results (a new one)
+    RUNS            runs of each side (5)                 TRIUNE   the binary (a release build)
+    SECONDS_EACH    the length of a run (5)               OUT      the directory for the results (a new one)
     MEMORY_KEYS     for `list` and `memory` (1000000)     ROWS     of `speed`, such as "put-1 watch-16" (all)
     SETTLE_SECONDS  before memory is measured (10)        MEMBERS  the cluster sizes of `memory` ("3")
 
@@ -42,7 +42,7 @@ from support.cluster import SIZE, Cluster, du
 from support.processes import in_turn, log, output, proc_field
 from support.servers import etcd_leader, pids_of, post, start_etcd
 
-RUNS, SECONDS = int(os.getenv("RUNS", 3)), os.getenv("SECONDS_EACH", "3")
+RUNS, SECONDS = int(os.getenv("RUNS", 5)), os.getenv("SECONDS_EACH", "5")
 KEYS, SETTLE_SECONDS = int(os.getenv("MEMORY_KEYS", 1_000_000)), int(os.getenv("SETTLE_SECONDS", 10))
 CLUSTER_SIZES = [int(size) for size in os.getenv("MEMBERS", "3").split()]
 ROWS = os.getenv("ROWS", "put-64 get-64 txn-64 put-256 get-256 txn-256 put-1 get-1 watch-16").split()

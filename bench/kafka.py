@@ -22,11 +22,11 @@ Kafka is warmed up until its CPU time for a message has stopped falling. Use a q
     ROWS            the rows to run (all)                TRIUNE        the binary (a release build)
     SIZES           message sizes ("100 1024")           TRIUNE_FLAGS  further flags
     RUNS            rounds (5)                           PORT_BASE     the first of 60 ports (24000)
-    SECONDS_EACH    the length of a run (1.5)            OUT           where logs and single results stay
+    SECONDS_EACH    the length of a run (5)              OUT           where logs and single results stay
     STEADY_SECONDS  how long that CPU time must not      BACKLOG_MB    the size of the backlog (2000)
                     fall before any run (60)             DATA_GROUPS   for three members of Triune (3)
 
-Needs cc, librdkafka-dev, kcat, java, mvn and 25 GB of disk. Takes about 20 minutes.
+Needs cc, librdkafka-dev, kcat, java, mvn and 25 GB of disk. Takes about 30 minutes.
 """
 
 import itertools
@@ -50,7 +50,7 @@ from support.binary import triune_binary
 from support.brokers import BULK, LARGE, SMALL, Brokers, Topic, install_load, kafka_broker, warm_up
 from support.processes import in_turn, log, output, stored_bytes, until
 
-RUNS, SECONDS = int(os.getenv("RUNS", 5)), float(os.getenv("SECONDS_EACH", 1.5))
+RUNS, SECONDS = int(os.getenv("RUNS", 5)), float(os.getenv("SECONDS_EACH", 5))
 STEADY_SECONDS, PORT_BASE = float(os.getenv("STEADY_SECONDS", 60)), int(os.getenv("PORT_BASE", 24000))
 SIZES = [int(size) for size in os.getenv("SIZES", "100 1024").split()]
 BACKLOG_BYTES = int(os.getenv("BACKLOG_MB", 2000)) * 10**6

@@ -11,7 +11,7 @@ producers of `kafka`. Meanwhile, 100 SET and 100 puts a second arrive at a stead
 ones take. All load goes to the leader. With two binaries, the clusters take turns (A-B-B-A).
 
     ROUNDS        runs of each side (5)      TRIUNE      the binary (a release build)
-    SECONDS_EACH  the length of a run (4)    TRIUNE_OLD  a second binary to compare with
+    SECONDS_EACH  the length of a run (5)    TRIUNE_OLD  a second binary to compare with
     FOLLOWER      1 sends SET and put to a follower (0)
     CLOUD         1 gives each member a cloud's disk, and adds 1 ms to the round trip between members (0)
 
@@ -37,7 +37,7 @@ from support.cluster import MEMBERS
 from support.processes import in_turn, log, output, stored_bytes
 from support.servers import pids_of, settle
 
-ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), int(os.getenv("SECONDS_EACH", 4))
+ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), int(os.getenv("SECONDS_EACH", 5))
 WRITES_PER_SECOND, RECORD_BYTES = 100, 1024
 # The producers connect and warm up in this time, and run for as long again after the small writes.
 LEAD_SECONDS = 1

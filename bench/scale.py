@@ -12,9 +12,9 @@ higher total rate, so this measures what limits it:
     plain   the CPU time of all members for a pipeline of 100 SETs in any slots, from one client on port 6379
 
     KEYS          the number of keys (1000000)    TRIUNE  the binary (a release build)
-    SECONDS_EACH  the length of a run (8)
+    SECONDS_EACH  the length of a run (5)         ROUNDS  new clusters of each size, in turn (5)
 
-It prints a Markdown table, and takes about 5 minutes. Use a quiet machine.
+It prints a Markdown table of the medians. Each cluster takes about a minute. Use a quiet machine.
 """
 
 import binascii
@@ -28,13 +28,15 @@ import sys
 import time
 from collections import defaultdict, namedtuple
 from contextlib import ExitStack
+from statistics import median
 
 from support import HOST
 from support.cluster import SIZE, Cluster
-from support.processes import log, output, proc_field, usage
+from support.processes import in_turn, log, output, proc_field, usage
 from support.servers import pids_of, redis_cli, settle
 
-KEYS, SECONDS = int(os.getenv("KEYS", 1_000_000)), int(os.getenv("SECONDS_EACH", 8))
+KEYS, SECONDS = int(os.getenv("KEYS", 1_000_000)), int(os.getenv("SECONDS_EACH", 5))
+ROUNDS = int(os.getenv("ROUNDS", 5))
 SLOTS = 16_384
 CONNECTIONS, PIPELINE, PLAIN_PIPELINE = 48, 16, 100
 # Each connection repeats these. Together they cover most of the keys.
@@ -45,6 +47,7 @@ OK = b"+OK\r\n"
 
 # A range of slots, and the number of the member that owns it.
 Range = namedtuple("Range", "slots member")
+Layout = namedtuple("Layout", "size is_spread")
 Result = namedtuple("Result", "memory_mib one_slot_us any_slots_us rate plain_ms")
 
 
@@ -195,13 +198,18 @@ def main(arguments):
     if not all(word.isdigit() and int(word) >= SIZE for word in arguments):
         sys.exit(__doc__)
     commands = commands_by_slot()
-    groups, reference = measure(commands, SIZE, False)
+    layouts = [Layout(SIZE, False), *(Layout(int(size), True) for size in arguments or (3, 5, 6))]
+    groups, runs = {}, defaultdict(list)
+    for _, layout in in_turn(layouts, ROUNDS):
+        groups[layout], result = measure(commands, *layout)
+        runs[layout].append(result)
+    medians = {layout: Result(*map(median, zip(*runs[layout]))) for layout in layouts}
+
     figures = "memory for keys | CPU for a `SET`, one slot | CPU for a `SET`, any slots | per second, any slots"
     print(f"| members | groups | {figures} | CPU for a plain pipeline of 100 |")
     print("|--:|--:|--:|--:|--:|--:|--:|")
-    print_line(SIZE, groups, reference, reference)
-    for size in map(int, arguments or (3, 5, 6)):
-        print_line(size, *measure(commands, size, True), reference)
+    for layout in layouts:
+        print_line(layout.size, groups[layout], medians[layout], medians[layouts[0]])
 
 
 if __name__ == "__main__":

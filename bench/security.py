@@ -9,10 +9,10 @@ The loads are `triune bench etcd` with 64 clients and values of 256 B, and the p
 clusters run side by side and are measured in alternating order. The clients share the cores with the servers. Use a
 quiet machine.
 
-    RUNS          pairs of runs for each comparison (9)      TRIUNE  the binary (a release build)
-    SECONDS_EACH  the length of a run (1)
+    RUNS          pairs of runs for each comparison (5)      TRIUNE  the binary (a release build)
+    SECONDS_EACH  the length of a run (5)
 
-It needs cc, etcdctl, openssl and 15 GB of disk, and takes about 3 minutes. It exits with 3 if a target is missed.
+It needs cc, etcdctl, openssl and 15 GB of disk, and takes about 8 minutes. It exits with 3 if a target is missed.
 """
 
 import json
@@ -30,7 +30,7 @@ from support.cluster import MEMBERS, Cluster
 from support.processes import in_turn, output
 from support.servers import pids_of
 
-RUNS, SECONDS = int(os.getenv("RUNS", 9)), int(os.getenv("SECONDS_EACH", 1))
+RUNS, SECONDS = int(os.getenv("RUNS", 5)), int(os.getenv("SECONDS_EACH", 5))
 FLAGS = ["--listeners=etcd,kafka", "--mq-partitions-default=4"]
 THROUGHPUT_RATIO_MIN, CPU_RATIO_MAX = 0.85, 1.02
 SASL = "security.protocol=sasl_plaintext sasl.mechanism=PLAIN sasl.username=bench sasl.password=secret"

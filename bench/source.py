@@ -20,7 +20,7 @@ CPU time is for each transaction, and covers all processes of the servers.
 
     ROWS          the rows to run (all)         TRIUNE          the binary (a release build)
     RUNS          rounds (5)                    WARMUP_SECONDS  load on each connector before any run (20)
-    SECONDS_EACH  the length of a run (4)       TRIUNE_OLD      another binary, which is measured with its own schema
+    SECONDS_EACH  the length of a run (5)       TRIUNE_OLD      another binary, which is measured with its own schema
     PEERS         0 leaves out Debezium (1)
 
 Needs kcat, java and mvn. Use a quiet machine. This compares two binaries in a few minutes:
@@ -45,7 +45,7 @@ from support.cluster import MEMBERS, SIZE, Cluster, background
 from support.postgres import Postgres
 from support.processes import in_turn, output, usage
 
-RUNS, SECONDS = int(os.getenv("RUNS", 5)), int(os.getenv("SECONDS_EACH", 4))
+RUNS, SECONDS = int(os.getenv("RUNS", 5)), int(os.getenv("SECONDS_EACH", 5))
 ORDERS = "CREATE TABLE orders (id bigserial PRIMARY KEY, state text)"
 OUTBOX = "CREATE TABLE {} (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload text)"
 PAYLOAD = "rpad(extract(epoch FROM clock_timestamp())::text, 200)"
@@ -280,7 +280,7 @@ def cost():
             start_source(cluster, postgres.url)
             create_tables(postgres)
             for work, statements in TRANSACTIONS.items():
-                rows[f"{work}, {binary}"].append([cost_of(cluster, postgres, statements, 16, 250 * SECONDS)])
+                rows[f"{work}, {binary}"].append([cost_of(cluster, postgres, statements, 16, 400 * SECONDS)])
             for table_name in "tracked", "triggered":
                 bulk_us = cost_of(cluster, postgres, [f"UPDATE {table_name} SET n = n + 1"], 1, 5)
                 rows[f"a {table_name} row of 10,000, {binary}"].append([bulk_us / 10_000])
@@ -376,7 +376,7 @@ def groups():
                 f"MULTI\r\nKV.PUT k paid\r\nMQ.PRODUCE orders k paid\r\n{sets}EXEC\r\nPING\r\n".encode(),
                 [],
             )
-            while sum(times_ms) < SECONDS * 500:
+            while sum(times_ms) < SECONDS * 1000:
                 start, reply = time.monotonic(), b""
                 client.sendall(request)
                 while not reply.endswith(b"+PONG\r\n"):

@@ -8,9 +8,9 @@ With more, the workers have them, and their column is the sum of them all.
 Triune is three members. redis-benchmark sends values of 64 B to the leader, over 200 connections without pipelines. The
 sides take turns (A-B-B-A).
 
-    ROUNDS    runs of each side (5)              TRIUNE      the binary (a release build)
-    REQUESTS  the length of a run (100000)       TRIUNE_OLD  a second binary to compare with, with its default workers
-    WORKERS   the numbers of workers ("1 2")
+    ROUNDS        runs of each side (5)        TRIUNE      the binary (a release build)
+    SECONDS_EACH  the length of a run (5)      TRIUNE_OLD  a second binary to compare with, with its default workers
+    WORKERS       the numbers of workers ("1 2")
 
 It prints a Markdown table. It needs a quiet machine, and installs Redis.
 """
@@ -28,9 +28,10 @@ from support.cluster import Cluster
 from support.processes import in_turn, log, output
 from support.servers import pids_of, redis_benchmark, settle, start_redis
 
-ROUNDS, REQUESTS = int(os.getenv("ROUNDS", 5)), int(os.getenv("REQUESTS", 100_000))
+ROUNDS, SECONDS = int(os.getenv("ROUNDS", 5)), int(os.getenv("SECONDS_EACH", 5))
 WORKERS = os.getenv("WORKERS", "1 2").split()
 CLIENTS, KEYS, VALUE_BYTES = 200, 10_000, 64
+WARMUP_REQUESTS = 100_000
 # The columns of the threads, by their names. All others share one.
 COLUMNS = {"cache": "serial", "redis-server": "serial", "triune": "workers"}
 
@@ -68,14 +69,14 @@ def cpu_ns(pid):
     return times
 
 
-def measure(side, command):
+def measure(side, command, requests):
     settle(side.pids)
     pid, port = side.server()
     before = cpu_ns(pid)
-    report = output(*redis_benchmark(port, command, KEYS, VALUE_BYTES, CLIENTS), "-n", REQUESTS)
+    report = output(*redis_benchmark(port, command, KEYS, VALUE_BYTES, CLIENTS), "-n", requests)
     micros = Counter()
     for (thread, name), time in cpu_ns(pid).items():
-        micros[COLUMNS.get(name, "others")] += (time - before.get((thread, name), 0)) / 1000 / REQUESTS
+        micros[COLUMNS.get(name, "others")] += (time - before.get((thread, name), 0)) / 1000 / requests
     assert side.server() == (pid, port), "the leader has changed"
     rate = float(json.loads(f"[{report.splitlines()[-1]}]")[1])
     return Run(rate, micros["serial"], micros["workers"], micros["others"])
@@ -89,14 +90,14 @@ def compare():
             sides[f"Triune, workers: {count}"] = triune(stack, triune_binary(), env)
         if old := os.getenv("TRIUNE_OLD"):
             sides["old Triune"] = triune(stack, old, {})
-        # This also sets the keys, so that each GET is a hit.
-        for side in sides.values():
-            measure(side, "SET")
 
+        # SET comes first, so that each GET is a hit.
         for command in ("SET", "GET"):
+            # redis-benchmark has no time limit, so the warm-up's rate gives the number of requests.
+            rates = {name: measure(side, command, WARMUP_REQUESTS).rate for name, side in sides.items()}
             runs = {name: [] for name in sides}
             for _, name in in_turn(sides, ROUNDS):
-                runs[name].append(run := measure(sides[name], command))
+                runs[name].append(run := measure(sides[name], command, round(rates[name] * SECONDS)))
                 log(f"{command}, {name}: " + ", ".join(f"{k} {v:.1f}" for k, v in run._asdict().items()))
             medians = {name: Run(*map(median, zip(*runs[name]))) for name in sides}
             for name, run in medians.items():

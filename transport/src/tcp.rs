@@ -118,7 +118,7 @@ pub enum BindError {
     #[error("transport configuration")]
     Config(#[from] ConfigError),
     /// Another process is listening on the address. Stop it, or choose another port.
-    #[error("address {addr} is in use: stop the process that listens on it, or choose another port")]
+    #[error("peer address {addr} is in use: stop the process that listens on it, or choose another port")]
     InUse { addr: SocketAddr },
     /// The address cannot be listened on.
     #[error("cannot listen on {addr}")]

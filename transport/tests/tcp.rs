@@ -235,7 +235,7 @@ async fn a_taken_port_is_named() {
     assert_eq!(addr, taken);
     assert_eq!(
         error.to_string(),
-        format!("address {taken} is in use: stop the process that listens on it, or choose another port")
+        format!("peer address {taken} is in use: stop the process that listens on it, or choose another port")
     );
 }
 

@@ -49,13 +49,14 @@ from support import HOST, install
 from support.binary import triune_binary
 from support.brokers import BULK, LARGE, SMALL, Brokers, Topic, install_load, kafka_broker, warm_up
 from support.processes import in_turn, log, output, stored_bytes, until
+from support.servers import settle
 
 RUNS, SECONDS = int(os.getenv("RUNS", 5)), float(os.getenv("SECONDS_EACH", 5))
 STEADY_SECONDS, PORT_BASE = float(os.getenv("STEADY_SECONDS", 60)), int(os.getenv("PORT_BASE", 24000))
 SIZES = [int(size) for size in os.getenv("SIZES", "100 1024").split()]
 BACKLOG_BYTES = int(os.getenv("BACKLOG_MB", 2000)) * 10**6
-# Above this, the topics are replaced before the next run.
-STORED_BYTES_MAX = 16 * 10**9
+# What the logs of Triune's warm members may grow by in one run.
+LOG_GROWTH_BYTES_MAX = 10**9
 
 DATA_GROUPS = int(os.getenv("DATA_GROUPS", 3))
 
@@ -127,10 +128,14 @@ def topic_of(clusters, contestant):
 
 
 def produce(topic, load, size, seconds):
-    if stored_bytes(data) > STORED_BYTES_MAX:
-        topic.delete()
-        topic.create()
-    return topic.produce(load, size, seconds)
+    """A run writes gigabytes. This deletes them, and waits so that the next run does not pay for that."""
+    before = stored_bytes(data)
+    report = topic.produce(load, size, seconds)
+    topic.delete()
+    until("the topic's files are deleted", lambda: stored_bytes(data) < before + LOG_GROWTH_BYTES_MAX)
+    topic.create()
+    settle(topic.brokers.pids)
+    return report
 
 
 @contextmanager

@@ -203,6 +203,7 @@ def main(arguments):
     for _, layout in in_turn(layouts, ROUNDS):
         groups[layout], result = measure(commands, *layout)
         runs[layout].append(result)
+        log(", ".join(f"{name} {value:.1f}" for name, value in result._asdict().items()))
     medians = {layout: Result(*map(median, zip(*runs[layout]))) for layout in layouts}
 
     figures = "memory for keys | CPU for a `SET`, one slot | CPU for a `SET`, any slots | per second, any slots"

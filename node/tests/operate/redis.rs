@@ -308,7 +308,9 @@ fn a_command_that_runs_for_seconds_causes_no_election() {
     let mut redis = Redis::connect(&cluster.redis_addrs()[leader(&cluster)]);
     // One `SORT` of this list costs more than a turn's budget, so the member moves it to another thread. A shorter
     // one would run within a turn, which takes 20 ms when optimised, but can outlast the election timeout when not.
-    (0..12).for_each(|_| drop(redis.call(&format!("RPUSH words{}", " word".repeat(5_000)))));
+    for _ in 0..12 {
+        redis.call(&format!("RPUSH words{}", " word".repeat(5_000)));
+    }
     // It must write. The followers skip a read, and a leader that is the only one to stall transfers its leadership.
     let sort = "SORT words ALPHA LIMIT 0 7 STORE out;";
     let term = || {

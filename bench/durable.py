@@ -461,21 +461,13 @@ def queue_side(label, brokers, steady_seconds):
         report = topic.produce(LARGE, size, seconds)
         return Run(report["acknowledged"], report["rate"], report["p50"], report["p99"])
 
-    def replace_topic():
-        """A run writes gigabytes."""
-        topic.delete()
-        # Triune's logs stay.
-        until("the topic's files are deleted", lambda: stored_bytes(brokers.directory) < 4 * 10**9)
-        topic.create()
-        settle(brokers.pids)
-
     def produce_and_replace():
         report = topic.produce(LARGE, 1024, 5)
-        replace_topic()
+        topic.replace()
         return report
 
     warm_up({label["server"]: produce_and_replace}, steady_seconds)
-    return Side(label, brokers.pids, load, replace_topic)
+    return Side(label, brokers.pids, load, topic.replace)
 
 
 def describe_machine():

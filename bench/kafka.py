@@ -48,16 +48,12 @@ from subprocess import DEVNULL, STDOUT, Popen
 from support import HOST, install
 from support.binary import triune_binary
 from support.brokers import BULK, LARGE, SMALL, Brokers, Topic, install_load, kafka_broker, warm_up
-from support.processes import in_turn, log, output, stored_bytes, until
-from support.servers import settle
+from support.processes import in_turn, log, output, until
 
 RUNS, SECONDS = int(os.getenv("RUNS", 5)), float(os.getenv("SECONDS_EACH", 5))
 STEADY_SECONDS, PORT_BASE = float(os.getenv("STEADY_SECONDS", 60)), int(os.getenv("PORT_BASE", 24000))
 SIZES = [int(size) for size in os.getenv("SIZES", "100 1024").split()]
 BACKLOG_BYTES = int(os.getenv("BACKLOG_MB", 2000)) * 10**6
-# What the logs of Triune's warm members may grow by in one run.
-LOG_GROWTH_BYTES_MAX = 10**9
-
 DATA_GROUPS = int(os.getenv("DATA_GROUPS", 3))
 
 KAFKA, SYNCED, TRIUNE, WIDE = "Kafka", "Kafka, synced", "Triune", "Triune, 1,000 partitions"
@@ -128,26 +124,19 @@ def topic_of(clusters, contestant):
 
 
 def produce(topic, load, size, seconds):
-    """A run writes gigabytes. This deletes them, and waits so that the next run does not pay for that."""
-    before = stored_bytes(data)
     report = topic.produce(load, size, seconds)
-    topic.delete()
-    until("the topic's files are deleted", lambda: stored_bytes(data) < before + LOG_GROWTH_BYTES_MAX)
-    topic.create()
-    settle(topic.brokers.pids)
+    topic.replace()
     return report
 
 
 @contextmanager
 def topics_of(clusters, contestants):
-    before = stored_bytes(data)
     topics = {contestant: topic_of(clusters, contestant) for contestant in contestants}
     yield topics
     for topic in topics.values():
         topic.delete()
-    # The logs of Triune's members may have grown.
-    until("the topics' files are deleted", lambda: stored_bytes(data) < before + 4 * 10**9)
-    output("sync", "-f", data)
+    for brokers in clusters.values():
+        brokers.await_empty()
 
 
 @contextmanager

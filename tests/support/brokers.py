@@ -11,12 +11,15 @@ from subprocess import DEVNULL, run
 
 from support import HOST, ROOT, install
 from support.binary import triune_binary
-from support.processes import log, output, until
+from support.processes import log, output, stored_bytes, until
+from support.servers import settle
 
 Load = namedtuple("Load", "in_flight linger_ms")
 SMALL, LARGE, BULK = Load(64, 0), Load(1024, 5), Load(20000, 20)
 # Topics are created by name, and their files vanish as soon as they are deleted.
 TOPIC_SETTINGS = "auto.create.topics.enable=false", "log.segment.delete.delay.ms=0", "log.initial.task.delay.ms=0"
+# What brokers without records store, apart from Triune's write-ahead logs.
+EMPTY_BYTES_MAX = 500 * 10**6
 
 
 def java(jars, *arguments, classes=None):
@@ -89,6 +92,11 @@ class Brokers:
     def kcat(self, *arguments):
         return output("kcat", "-b", self.addresses, *arguments, stderr=DEVNULL)
 
+    def await_empty(self):
+        """Waits until the files of deleted topics are gone, so no run pays for that. Other topics must be empty."""
+        until("the records are deleted", lambda: stored_bytes(self.directory, "--exclude=wal") < EMPTY_BYTES_MAX)
+        settle(self.pids)
+
 
 class Topic:
     """A topic with a replica on each broker. `settings` are flags of `triune topic create`."""
@@ -124,6 +132,12 @@ class Topic:
     def delete(self):
         until(f"{self.name} holds all acknowledged messages", lambda: self.stored() >= self.acknowledged)
         self.admin("delete")
+
+    def replace(self):
+        """Frees the gigabytes that a run has written, and continues with a new topic."""
+        self.delete()
+        self.create()
+        self.brokers.await_empty()
 
     def run(self, size, seconds, *options, **environment):
         brokers = self.brokers

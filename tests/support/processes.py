@@ -40,9 +40,9 @@ def in_turn(sides, rounds):
             yield number, side
 
 
-def stored_bytes(directory):
+def stored_bytes(directory, *du_flags):
     # Files that vanish meanwhile make `du` fail, but it still prints the sum.
-    return int(run(["du", "-sB1", directory], stdout=PIPE, stderr=DEVNULL).stdout.split()[0])
+    return int(run(["du", "-sB1", *du_flags, directory], stdout=PIPE, stderr=DEVNULL).stdout.split()[0])
 
 
 def proc_field(pid, file, name):

@@ -372,11 +372,9 @@ def groups():
         for _, name in in_turn(rows, RUNS):
             tags = "000" if name == "one group" else "012"
             sets = "".join(f"SET {{{tag}}}{n} paid\r\n" for n, tag in enumerate(tags))
-            request, times_ms = (
-                f"MULTI\r\nKV.PUT k paid\r\nMQ.PRODUCE orders k paid\r\n{sets}EXEC\r\nPING\r\n".encode(),
-                [],
-            )
-            while sum(times_ms) < SECONDS * 1000:
+            request = f"MULTI\r\nKV.PUT k paid\r\nMQ.PRODUCE orders k paid\r\n{sets}EXEC\r\nPING\r\n".encode()
+            times_ms, deadline = [], time.monotonic() + SECONDS
+            while time.monotonic() < deadline:
                 start, reply = time.monotonic(), b""
                 client.sendall(request)
                 while not reply.endswith(b"+PONG\r\n"):

@@ -30,7 +30,16 @@ def disk_bytes(cluster, counter):
 
 
 def await_flush(cluster):
-    cluster.until("the records are flushed", lambda: cluster.metric(0, "triune_mq_unwritten_bytes") == 0)
+    """Returns the bytes of metrics that the member has sent for this wait. They have series for each partition."""
+    sizes = []
+
+    def is_flushed():
+        page = cluster.page(0, "/metrics") or ""
+        sizes.append(len(page))
+        return "\ntriune_mq_unwritten_bytes 0\n" in page
+
+    cluster.until("the records are flushed", is_flushed)
+    return sum(sizes)
 
 
 def fill_backlog(cluster, brokers):
@@ -58,14 +67,14 @@ def test_many_slow_partitions_cost_by_their_bytes(new_cluster, minutes):
         request = ProduceRequest[7](None, -1, HOUR_MS, [(topic.name, [(index, record) for index in partitions])])
         raise_for_each(connection.call(request).responses[0].partition_responses)
         time.sleep(max(0, began + (number + 1) / REQUESTS_PER_SECOND - time.monotonic()))
-    await_flush(cluster)
+    metrics_bytes = await_flush(cluster)
 
     records = seconds * SLOW_PARTITIONS
-    written = (disk_bytes(cluster, "wchar") - before) / records
+    written = (disk_bytes(cluster, "wchar") - before - metrics_bytes) / records
     state_bytes = cluster.metric(0, "etcd_mvcc_db_total_size_in_bytes")
     print(f"{written:.0f} bytes written for each record of 100 B; the state file has {state_bytes / 1e6:.1f} MB")
     assert topic.stored() == records
-    assert written <= 750
+    assert written <= 500
 
 
 @pytest.mark.long

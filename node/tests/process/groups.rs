@@ -222,8 +222,11 @@ impl Groups {
             let now = self.stats(at).await;
             let grown = |name: &str| (now[name] - was[name]) as u64;
             let (syncs, frames) = (grown("triune_log_syncs_total"), grown("triune_peer_frames_sent_total"));
-            eprintln!("m{at} idle for {REST:?}: {cpu:.3} cores, {syncs} syncs, {frames} frames");
-            assert!(syncs == 0 && cpu <= CPU_MAX && frames <= FRAMES_MAX, "m{at} is not idle");
+            let led = self.led_by(at, at).await.len() as u64;
+            eprintln!("m{at} idle for {REST:?}: {cpu:.3} cores, {syncs} syncs, {frames} frames, leads {led} groups");
+            assert_eq!(syncs, 0, "m{at} syncs while it is idle");
+            assert!(cpu <= CPU_MAX, "m{at} uses {cpu:.3} cores while it is idle");
+            assert!(frames <= MEMBER_FRAMES_MAX + led * GOSSIP_FRAMES_MAX, "m{at} sends {frames} frames while idle");
         }
     }
 
@@ -294,7 +297,10 @@ const REST: Duration = Duration::from_secs(10);
 const CPU_MAX: f64 = 0.02;
 /// Each of two peers gets ten heartbeats a second and at most as many reports, such as those of health. The rest is a
 /// margin.
-const FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;
+const MEMBER_FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;
+/// The leader of a data group sends its gossip to both peers once a second. Its heartbeats would be ten times as many.
+/// The count lasts a little longer than [`REST`], so it can include one more round.
+const GOSSIP_FRAMES_MAX: u64 = 2 * (REST.as_secs() + 1);
 /// `USER_HZ` on Linux.
 const TICKS_PER_S: f64 = 100.0;
 const ANSWER_MAX: Duration = Duration::from_secs(10);

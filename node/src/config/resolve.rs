@@ -70,6 +70,7 @@ pub(crate) struct Setting {
 }
 
 /// The settings of `triune dev`.
+#[cfg(feature = "cli")]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Dev {
     /// Whether to empty the data directories first.
@@ -257,9 +258,9 @@ impl Resolved {
     }
 }
 
+#[cfg(feature = "cli")]
 impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
-    #[cfg(feature = "cli")]
     pub(crate) const MEMBERS_MAX: u16 = 5;
     /// The settings for which a directory under the root stands in for object storage by default, and the directories'
     /// names.
@@ -270,13 +271,11 @@ impl Dev {
     ///
     /// # Errors
     /// Reports the first invalid setting.
-    #[cfg(feature = "cli")]
     pub(crate) fn resolve(layers: &Layers, count: u16, tls: bool) -> Result<Self, ConfigError> {
         Self::resolve_on(layers, count, tls, &BTreeMap::new())
     }
 
     /// Like [`Self::resolve`], but `ports` replaces the default port of a member's index and listener.
-    #[cfg(feature = "cli")]
     pub(crate) fn resolve_on(
         layers: &Layers,
         count: u16,
@@ -340,7 +339,6 @@ impl Dev {
     }
 
     /// Rejects the settings that `dev` chooses for each of its `count` members.
-    #[cfg(feature = "cli")]
     fn check_keys(layers: &Layers, count: u16) -> Result<(), ConfigError> {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
@@ -357,13 +355,11 @@ impl Dev {
     }
 
     /// Returns the [`Self::root`] that these layers select.
-    #[cfg(feature = "cli")]
     pub(crate) fn root_in(layers: &Layers) -> &str {
         layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text)
     }
 
     /// Returns the path of one of the [`Self::DIRS`].
-    #[cfg(feature = "cli")]
     pub(crate) fn dir_under(root: &str, name: &str) -> PathBuf {
         std::path::absolute(Path::new(root).join(name)).unwrap_or_default()
     }

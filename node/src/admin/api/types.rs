@@ -8,7 +8,6 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 
 /// The paths. `docs/reference/admin-api.md` lists them, with the bodies of their requests.
 pub(crate) mod path {
@@ -140,18 +139,6 @@ impl Upgrade {
 #[serde(deny_unknown_fields)]
 pub(crate) struct GrowGroups {
     pub(crate) data_groups: u32,
-}
-
-impl GrowGroups {
-    /// Partitions never change their group, so even the first topics need enough groups for later members.
-    pub(crate) const MEMBERS_DEFAULT: u32 = 9;
-    /// With fewer replicas on each member, one group more or less makes a large difference between two of them.
-    const REPLICAS_PER_MEMBER: u32 = 8;
-
-    /// Returns the number of data groups that suits a cluster of this size.
-    pub(crate) fn enough_for(members: u32) -> u32 {
-        (members * Self::REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX)
-    }
 }
 
 /// Changes the throttle of replica moves. A missing field keeps its value.

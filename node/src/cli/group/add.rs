@@ -16,6 +16,11 @@ use crate::cli::admin::AdminClient;
 use crate::cli::client::Target;
 use crate::cli::output::print_line;
 
+/// Partitions never change their group, so even the first topics need enough groups for later members.
+const MEMBERS_DEFAULT: u32 = 9;
+/// With fewer replicas on each member, one group more or less makes a large difference between two of them.
+const REPLICAS_PER_MEMBER: u32 = 8;
+
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
     /// Number of data groups to add. Without this option, the command is idempotent
@@ -37,8 +42,8 @@ pub(super) async fn run(Options { count, members, dry_run, target }: Options) ->
     let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
 
     let before = groups.data().count() as u32;
-    let members = members.unwrap_or(GrowGroups::MEMBERS_DEFAULT.max(groups.members.len() as u32));
-    let enough = GrowGroups::enough_for(members).min(DATA_GROUPS_MAX);
+    let members = members.unwrap_or(MEMBERS_DEFAULT.max(groups.members.len() as u32));
+    let enough = groups_for(members);
     let total = count.map_or(enough.max(before), |count| count.saturating_add(before));
     ensure!(total <= DATA_GROUPS_MAX, "a cluster has at most {DATA_GROUPS_MAX} data groups, and this one has {before}");
 
@@ -55,6 +60,11 @@ pub(super) async fn run(Options { count, members, dry_run, target }: Options) ->
     }
     grow(&mut admin, groups, total).await?;
     Ok(format!("New topics use {total} data groups."))
+}
+
+/// Returns the number of data groups that suits a cluster of this size.
+fn groups_for(members: u32) -> u32 {
+    (members * REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX)
 }
 
 /// Adds data groups until there are `total`, and returns when new topics use them.

@@ -27,6 +27,7 @@ use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, RetryReason, Transaction};
 
+use crate::member::cache::STALE_MS_MIN;
 use crate::member::redis::Socket;
 
 /// Events that must occur over many seeds.
@@ -198,9 +199,10 @@ impl SpanningClients {
             counters.hit("client hung up while keys were held");
         }
         let answers = driver.answers.drain(..).flatten().collect();
-        match driver.coordinator.step(Now { elapsed: now.since(driver.began), log_ms }, answers) {
+        let elapsed = now.since(driver.began);
+        match driver.coordinator.step(Now { elapsed, log_ms }, answers) {
             Next::Done(result) => {
-                let checked = self.check(token, &driver, result, counters);
+                let checked = self.check(token, &driver, result, elapsed, counters);
                 checked.map(|()| None).map_err(|what| format!("across groups: transaction {token}: {what}"))
             }
             next => {
@@ -329,11 +331,18 @@ impl SpanningClients {
         token: u64,
         driver: &Driver,
         result: Result<Committed, Error>,
+        elapsed: Nanos,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
+            // It has no script of its own, so its last attempt must have waited too long behind another client's.
+            Err(Error::Rejected(error))
+                if error == RequestError::from(RetryReason::Stale) && elapsed >= Nanos::from_millis(STALE_MS_MIN) =>
+            {
+                return Ok(self.history.place(token, None)?);
+            }
             Err(Error::Rejected(RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))) => {
                 return Err(format!("unexpected {result:?}"));
             }

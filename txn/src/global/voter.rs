@@ -109,8 +109,9 @@ pub enum RetryReason {
     /// Locate the keys again.
     #[error("a key is in another group")]
     Moved,
-    /// Run the scripts again.
-    #[error("other clients keep changing the keys that a script of the transaction uses")]
+    /// Retry, and run the scripts again. A transaction without scripts gets this too, if it has waited for seconds
+    /// behind those of another client.
+    #[error("another client's script has delayed the transaction, or the keys of its own scripts keep changing")]
     Stale,
     /// Allow more time.
     #[error("the transaction missed its deadline")]

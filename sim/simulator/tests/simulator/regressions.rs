@@ -58,6 +58,12 @@ fn a_disk_that_was_full_takes_groups_again() {
     passes("member raft --seed 8510143");
 }
 
+/// A transaction without scripts waits for seconds behind a script, and its coordinator has stopped retrying by then.
+#[test]
+fn a_transaction_that_a_script_has_delayed_changes_nothing() {
+    passes("member raft --workload restore --seed 1799406272623");
+}
+
 /// Runs seeds that were found before the simulation had the features that [`Plan::is_pinned`] disables.
 fn assert_pinned<S: Subject>(seeds: &[u64]) {
     let plan = Plan { is_pinned: true, ..Plan::of(5_000) };

@@ -11,6 +11,7 @@
 //! 5. Each write adds one element to the lists and one to the sets of the tags. No element is lost or duplicated.
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
 //! 7. It sees the same token in a database that is not sharded, and in the key-value store, if it has a part there.
+//! 8. No transaction has a script, so an attempt is stale only after a long wait behind another client's.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -66,6 +67,8 @@ pub struct Driver {
     pub member: usize,
     coordinator: Coordinator,
     began: Nanos,
+    /// When the latest calls were made.
+    round_began: Nanos,
     answers: Vec<Option<Result<(Header, Reply), RequestError>>>,
     log_rounds: u32,
     tags: usize,
@@ -170,9 +173,19 @@ impl SpanningClients {
         let timeout = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
         let options = Options { wait: WaitPolicy { timeout, ..WaitPolicy::default() }, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
-        let (began, answers, tags) = (now, Vec::new(), tags.len());
-        let driver =
-            Driver { member, coordinator, began, answers, log_rounds: 0, tags, writes, expected, count_min, is_last };
+        let driver = Driver {
+            member,
+            coordinator,
+            began: now,
+            round_began: now,
+            answers: Vec::new(),
+            log_rounds: 0,
+            tags: tags.len(),
+            writes,
+            expected,
+            count_min,
+            is_last,
+        };
         self.drivers.insert(token, driver);
         Some(token)
     }
@@ -198,15 +211,20 @@ impl SpanningClients {
             }
             counters.hit("client hung up while keys were held");
         }
-        let answers = driver.answers.drain(..).flatten().collect();
-        let elapsed = now.since(driver.began);
-        match driver.coordinator.step(Now { elapsed, log_ms }, answers) {
+        let answers = Vec::from_iter(driver.answers.drain(..).flatten());
+        if answers.iter().any(|answer| answer.as_ref().is_err_and(is_stale))
+            && now.since(driver.round_began) < Nanos::from_millis(STALE_MS_MIN)
+        {
+            return Err(format!("across groups: transaction {token} is stale without a long wait"));
+        }
+        match driver.coordinator.step(Now { elapsed: now.since(driver.began), log_ms }, answers) {
             Next::Done(result) => {
-                let checked = self.check(token, &driver, result, elapsed, counters);
+                let checked = self.check(token, &driver, result, counters);
                 checked.map(|()| None).map_err(|what| format!("across groups: transaction {token}: {what}"))
             }
             next => {
                 if let Next::Calls { calls, .. } = &next {
+                    driver.round_began = now;
                     driver.answers = vec![None; calls.len()];
                     driver.log_rounds += u32::from(matches!(calls[0], Call::Write { .. }));
                 }
@@ -331,16 +349,13 @@ impl SpanningClients {
         token: u64,
         driver: &Driver,
         result: Result<Committed, Error>,
-        elapsed: Nanos,
         counters: &mut Counters,
     ) -> Result<(), String> {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
-            // It has no script of its own, so its last attempt must have waited too long behind another client's.
-            Err(Error::Rejected(error))
-                if error == RequestError::from(RetryReason::Stale) && elapsed >= Nanos::from_millis(STALE_MS_MIN) =>
-            {
+            Err(Error::Rejected(error)) if is_stale(&error) => {
+                counters.hit("transaction rejected after its wait behind a script");
                 return Ok(self.history.place(token, None)?);
             }
             Err(Error::Rejected(RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))) => {
@@ -417,6 +432,10 @@ fn gathered() -> SlotMap {
 fn span_of(tag: &str, group: GroupId) -> Span {
     let slot = triune_cache::slot(tag.as_bytes());
     Span::new(slot..=slot, group)
+}
+
+fn is_stale(error: &RequestError) -> bool {
+    error.as_own() == Some(&RetryReason::Stale)
 }
 
 /// Reads the last writer's token from the key-value store, and replaces it in the success branch.

@@ -392,8 +392,8 @@ impl Coordinator {
             }
             // The attempt has missed its deadline. Allow more time, or on slow disks every attempt would miss it.
             RetryReason::Late => self.lock_ms = (2 * self.lock_ms).min(Prepare::LOCK_MS_MAX / 2),
-            // Another client has changed a key of a script. The pause is random, or the competing clients would
-            // collide again.
+            // Another client has changed a key of a script, or has run a long one. The pause is random, or the
+            // competing clients would collide again.
             RetryReason::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
             RetryReason::Moved | RetryReason::Paused | RetryReason::NoLeader => {}
         }

@@ -111,7 +111,7 @@ pub enum RetryReason {
     Moved,
     /// Retry, and run the scripts again. A transaction without scripts gets this too, if it has waited for seconds
     /// behind those of another client.
-    #[error("another client's script has delayed the transaction, or the keys of its own scripts keep changing")]
+    #[error("the transaction waited too long behind a script, or other clients keep changing its scripts' keys")]
     Stale,
     /// Allow more time.
     #[error("the transaction missed its deadline")]

@@ -210,7 +210,7 @@ pub enum TxnError {
     /// Use commands that name their keys.
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
-    /// A key has changed since a script has used it. Retry.
+    /// A key has changed since a script has used it, or the transaction has waited too long behind a script. Retry.
     #[error("a cache key has changed since it was read; try again")]
     Stale = 23,
     /// A script was stopped or has exceeded a limit, or an [unattended](Scripts::unattended) one has ended with an

@@ -95,9 +95,9 @@ def print_speeds(works):
         yield from (f"{WRITTEN.of(runs):,.0f} ({DEVICE.of(runs):,.0f})" for runs in both)
         yield from (runs[0]["sync"] for runs in both)
 
-    head = ["work", "against", "per second", "peer", "ratio (range in pairs)", "p50 / p99 in ms", "peer"]
-    head += ["ratio of p99", "CPU in µs", "peer", "ratio of CPU"]
-    head += ["bytes written (at the disk)", "peer", "syncs before the reply", "peer"]
+    head = ["work", "against", "per second", "baseline", "ratio (range in pairs)", "p50 / p99 in ms", "baseline"]
+    head += ["ratio of p99", "CPU in µs", "baseline", "ratio of CPU"]
+    head += ["bytes written (at the disk)", "baseline", "syncs before the reply", "baseline"]
     print_table(head, (line(work, *both) for work, sides in works.items() for both in pairs(sides)))
     print(
         "Rates, ratios and latencies are medians. CPU time covers all servers, and bytes are for one member. Both are"

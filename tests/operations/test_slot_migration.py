@@ -21,11 +21,12 @@ def client():
 @pytest.mark.case("long", rate=3000, keys=300_000, rounds=12)
 def test_migration_under_load(cluster, client, rate, keys, rounds):
     cluster.start_all(data_groups=2)
+    for slots, group in zip(["5461-10922", "10923-16383"], cluster.data_group_ids):
+        cluster.move_slots(slots, group)
+
     # The planner spreads the leaders of the data groups without regard to that of group 0.
     voters = deque(["m0", "m1", "m2"])
     voters.rotate(-cluster.leader())
-    for slots, group in zip(["5461-10922", "10923-16383"], cluster.data_group_ids):
-        cluster.move_slots(slots, group)
     cluster.admin("group", "throttle", "--pause")
     for group in cluster.data_group_ids:
         voters.rotate(-1)

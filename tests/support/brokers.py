@@ -93,7 +93,10 @@ class Brokers:
         return output("kcat", "-b", self.addresses, *arguments, stderr=DEVNULL)
 
     def await_empty(self):
-        """Waits until the files of deleted topics are gone, so no run pays for that. Other topics must be empty."""
+        """Waits until the files of deleted topics are gone, so no run pays for that.
+
+        It measures all of `directory`, so the other topics of every cluster there must be empty.
+        """
         until("the records are deleted", lambda: stored_bytes(self.directory, "--exclude=wal") < EMPTY_BYTES_MAX)
         settle(self.pids)
 

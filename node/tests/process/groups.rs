@@ -226,7 +226,8 @@ impl Groups {
             eprintln!("m{at} idle for {REST:?}: {cpu:.3} cores, {syncs} syncs, {frames} frames, leads {led} groups");
             assert_eq!(syncs, 0, "m{at} syncs while it is idle");
             assert!(cpu <= CPU_MAX, "m{at} uses {cpu:.3} cores while it is idle");
-            assert!(frames <= MEMBER_FRAMES_MAX + led * GOSSIP_FRAMES_MAX, "m{at} sends {frames} frames while idle");
+            let frames_max = MEMBER_FRAMES_MAX + led * GOSSIP_FRAMES_MAX;
+            assert!(frames <= frames_max, "m{at} sends {frames} frames while it is idle, more than {frames_max}");
         }
     }
 

@@ -4,6 +4,7 @@
 //! decoded again, as between processes: payloads are copied once into each frame, and decoded without a copy.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -269,18 +270,23 @@ struct Sink {
     at: usize,
 }
 
+impl Sink {
+    /// Makes the proposer end the run with an error, instead of waiting forever.
+    fn fail(&self, token: Token, reason: &dyn Display) {
+        eprintln!("a command has failed at replica {}: {reason}", self.at);
+        drop(self.waiters.lock().expect("the lock is not poisoned").leave(token));
+    }
+}
+
 impl<D> OutputSink<ReplicaOutput<u64, u64, D>> for Sink {
     fn output(&mut self, output: ReplicaOutput<u64, u64, D>) {
         match output {
             ReplicaOutput::Applied { token, response, .. } => self.applied.push((token, response)),
             ReplicaOutput::Role(change) if change.role == Role::Leader => drop(self.leads.try_send(self.at)),
             ReplicaOutput::Serialize(snapshot) => drop(self.snapshots.send(snapshot)),
-            // Its proposer then ends the run with an error, instead of waiting forever.
-            ReplicaOutput::Rejected { token, .. }
-            | ReplicaOutput::Lost { token }
-            | ReplicaOutput::Unknown { token } => {
-                drop(self.waiters.lock().expect("the lock is not poisoned").leave(token));
-            }
+            ReplicaOutput::Rejected { token, error } => self.fail(token, &error),
+            ReplicaOutput::Lost { token } => self.fail(token, &"a new leader has replaced it"),
+            ReplicaOutput::Unknown { token } => self.fail(token, &"its outcome is unknown"),
             _ => {}
         }
     }

@@ -27,6 +27,8 @@ pub(crate) struct Batch {
     pub(crate) entries: Vec<Entry>,
     /// Whether the hard state must be written.
     pub(crate) hard_state_changed: bool,
+    /// Discards the entries up to this index. It needs no write of its own, so [`Self::is_empty`] ignores it.
+    pub(crate) release: Option<Index>,
 }
 
 impl Batch {
@@ -36,11 +38,12 @@ impl Batch {
 
     #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { reset, truncate_from, entries, hard_state_changed } = self;
+        let Self { reset, truncate_from, entries, hard_state_changed, release } = self;
         hash.option(*reset, StateHash::position);
         hash.option(*truncate_from, StateHash::index);
         hash.each(entries.iter(), StateHash::entry);
         hash.flag(*hard_state_changed);
+        hash.option(*release, StateHash::index);
     }
 }
 
@@ -153,10 +156,13 @@ impl Io {
         state: impl FnOnce() -> Bytes,
         out: &mut Effects<M>,
     ) {
+        if let Some(upto) = batch.release.take() {
+            out.push(Effect::Release { upto });
+        }
         if batch.is_empty() {
             return;
         }
-        let Batch { reset, truncate_from, entries, hard_state_changed } = std::mem::take(batch);
+        let Batch { reset, truncate_from, entries, hard_state_changed, release: _ } = std::mem::take(batch);
         let seq = self.last.next();
         self.last = seq;
         // The write covers the indexes from its new base or its first entry on. One with only a hard state covers none.

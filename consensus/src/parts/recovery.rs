@@ -53,5 +53,8 @@ pub(crate) fn recover_configs(
     } else {
         ConfigStack::recover(stored)?
     };
-    Ok((configs, Batch::default()))
+    // The log starts after corrupt entries that are applied. The hard state forgets their configurations, so the disk
+    // must drop them too. Otherwise a start after a loss of the state would find a hole that nothing precedes.
+    let release = Some(log.base().index).filter(|base| *base > from.base.index);
+    Ok((configs, Batch { release, ..Batch::default() }))
 }

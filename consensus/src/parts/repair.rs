@@ -8,8 +8,8 @@
 //!   │ ───────── │ ──── intact ──── │ ? ? │ ─ ? ─── │
 //!               used as the log    stays on disk until the first write truncates it
 //! ```
-//! Corruption at or below the durably applied index needs no repair. The log then starts after that index, and is reset
-//! if the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in
+//! Corruption at or below the durably applied index needs no repair. The log is then released up to that index, or
+//! reset if the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in
 //! batches. Its first write of any kind truncates the corrupt suffix and records `upto`, the former end of the log.
 //!
 //! 1. Corrupt entries are never reported as missing (G12). The replica does not acknowledge, vote or campaign until it

@@ -172,6 +172,7 @@ fn corruption_below_the_applied_index_needs_no_repair() {
     pump.put(A, 0, 11);
     pump.pass(Nanos::from_secs(2));
     assert_eq!(pump.nodes[&B].machine.values[0], 11);
+    assert!(pump.nodes[&B].image.corrupt.is_empty(), "a start without the state would find the hole");
 }
 
 /// Entries written after a harmless hole survive the next start.

@@ -162,6 +162,7 @@ fn corruption_below_the_applied_index_needs_no_repair() {
     pump.put(NodeId(1), 0, 11);
     pump.pass(Nanos::from_secs(2));
     assert_eq!(pump.nodes[&NodeId(2)].machine.values[0], 11);
+    assert!(pump.nodes[&NodeId(2)].image.corrupt.is_empty(), "a start without the state would find the hole");
 }
 
 #[test]

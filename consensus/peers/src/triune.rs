@@ -331,10 +331,13 @@ where
     let mut handles = Vec::new();
     for (at, node) in NODES.into_iter().enumerate() {
         let limits = ReplicaConfig { durable: false, save_every: COMPACT_EVERY, ..ReplicaConfig::default() };
-        // Only the first replica's election timeout is over at once. A rival could depose the first leader.
-        let started_at = if at == 0 { Nanos::ZERO } else { (DriverConfig::default().clock)() };
-        let replica = Replica::<P, _>::recover(config(node), limits, started_at, formed(), Count(0), None);
-        let driver = Driver::new(DriverConfig::default());
+        let replica = Replica::<P, _>::recover(config(node), limits, Nanos::ZERO, formed(), Count(0), None);
+        // The first replica's clock is ahead, so only its election timeout is over at once. A rival could depose the
+        // first leader.
+        let head_start = if at == 0 { config(node).election_max } else { Nanos::ZERO };
+        let clock = DriverConfig::default().clock;
+        let clock = Arc::new(move || clock().after(head_start));
+        let driver = Driver::new(DriverConfig { clock, ..DriverConfig::default() });
         let transport = Arc::new(network.join(node).expect("a new end"));
         transport.deliver_to(Arc::new(driver.event_sink()));
         let room = Arc::downgrade(&transport);

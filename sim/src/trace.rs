@@ -1,11 +1,10 @@
-//! The record of a simulation's events: a running 128-bit hash and, on request, the last events as text.
+//! The record of a simulation's events: a running 128-bit hash and, on request, a line of text for each event.
 //!
 //! Two runs of one seed must have the same hash. If they differ, something in the simulation is not deterministic.
 //!
-//! 1. The hash depends only on the events, not on whether lines of text are kept.
+//! 1. The hash depends only on the events, not on whether they are also described.
 //! 2. The hash is not cryptographic.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
@@ -34,8 +33,7 @@ impl fmt::Display for TraceHash {
 pub struct Trace {
     hash: TraceHasher,
     events: u64,
-    lines: VecDeque<String>,
-    lines_max: usize,
+    sink: Option<fn(fmt::Arguments<'_>)>,
 }
 
 impl Default for Trace {
@@ -47,25 +45,25 @@ impl Default for Trace {
 impl Trace {
     /// A trace that keeps only the hash.
     pub const fn new() -> Self {
-        Self { hash: TraceHasher::new(), events: 0, lines: VecDeque::new(), lines_max: 0 }
+        Self { hash: TraceHasher::new(), events: 0, sink: None }
     }
 
-    /// A trace that also keeps the last `lines_max` lines of text.
-    pub fn with_lines(lines_max: usize) -> Self {
-        Self { lines_max, ..Self::new() }
+    /// A trace that also passes each event to `sink` when it is recorded, as one line without a line break.
+    pub const fn with_sink(sink: fn(fmt::Arguments<'_>)) -> Self {
+        Self { sink: Some(sink), ..Self::new() }
     }
 
     /// Records one event: when, at which node, what kind, and what it carried.
     ///
-    /// `detail` is hashed whole; its `Debug` text is made only for a kept line.
+    /// `detail` is hashed whole; its `Debug` text is made only for a sink.
     pub fn event<D: Hash + fmt::Debug>(&mut self, at: Nanos, node: NodeId, kind: &'static str, detail: &D) {
         self.events += 1;
         self.hash.write_u64(at.0);
         self.hash.write_u64(node.0);
         self.hash.write(kind.as_bytes());
         detail.hash(&mut self.hash);
-        if self.lines_max > 0 {
-            self.keep(format!("{at:?} {node:?} {kind} {detail:?}"));
+        if let Some(sink) = self.sink {
+            sink(format_args!("{at:?} {node:?} {kind} {detail:?}"));
         }
     }
 
@@ -82,18 +80,6 @@ impl Trace {
     /// How many events were recorded.
     pub const fn events(&self) -> u64 {
         self.events
-    }
-
-    /// The kept lines, oldest first.
-    pub fn lines(&self) -> impl Iterator<Item = &str> {
-        self.lines.iter().map(String::as_str)
-    }
-
-    fn keep(&mut self, line: String) {
-        if self.lines.len() == self.lines_max {
-            self.lines.pop_front();
-        }
-        self.lines.push_back(line);
     }
 }
 
@@ -184,6 +170,8 @@ impl Hasher for TraceHasher {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use super::*;
 
     fn run(mut trace: Trace, last: &str) -> Trace {
@@ -195,11 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_same_with_and_without_lines() {
-        let (bare, lines) = (run(Trace::new(), "x"), run(Trace::with_lines(4), "x"));
-        assert_eq!(bare.hash(), lines.hash());
-        assert_eq!((bare.lines().count(), lines.lines().count(), lines.events()), (0, 4, 11));
-        assert_eq!(lines.lines().last(), Some("0.000000s n1 say \"x\""));
+    fn the_hash_is_the_same_with_and_without_a_sink() {
+        thread_local!(static LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) });
+        let described = run(Trace::with_sink(|line| LINES.with_borrow_mut(|lines| lines.push(line.to_string()))), "x");
+        assert_eq!(described.hash(), run(Trace::new(), "x").hash());
+        let lines = LINES.take();
+        assert_eq!((lines.len(), described.events()), (11, 11));
+        assert_eq!(lines.last().unwrap(), "0.000000s n1 say \"x\"");
     }
 
     #[test]

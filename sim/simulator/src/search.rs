@@ -13,6 +13,7 @@ use std::{fs, thread};
 
 use clap::{Args, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
+use tracing::Level;
 use triune_sim::{Plan, Summary};
 
 use crate::error::Error;
@@ -41,7 +42,7 @@ pub(crate) struct Options {
     /// Number of threads; does not affect the results [default: one for each core]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=THREADS_MAX))]
     threads: Option<u16>,
-    /// Print every event of the seed that fails, or else of the first seed
+    /// Print every event and log message of the seed that fails, or else of the first seed
     #[arg(long)]
     trace: bool,
     /// Draw the steps that lead to the violation, or else the beginning of the first seed
@@ -59,7 +60,7 @@ impl Options {
         let summary = self.search(&plan, world);
         let seed = summary.failure.as_ref().map_or(plan.first_seed, |failure| failure.seed);
         if self.trace {
-            print(world.trace(seed).join("\n"));
+            with_log(|| world.trace(seed));
         }
         let verdict = report(&summary, world);
         if let Some(path) = &self.svg {
@@ -93,6 +94,13 @@ impl Options {
             result
         })
     }
+}
+
+/// Prints the log messages of the simulated code while `run` runs. They have no timestamp, so each run prints the same.
+fn with_log(run: impl FnOnce()) {
+    let log = tracing_subscriber::fmt().with_max_level(Level::DEBUG).without_time().with_ansi(false);
+    // A closed pipe is not an error.
+    tracing::subscriber::with_default(log.log_internal_errors(false).finish(), run);
 }
 
 /// Prints the result of a search, and fails if a seed has failed or a required event has never occurred.

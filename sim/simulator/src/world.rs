@@ -29,8 +29,8 @@ pub(crate) trait World: Sync {
     /// Runs one seed. The error describes a violation, or any other panic.
     fn run(&self, seed: u64) -> Result<SeedRun, String>;
 
-    /// Describes each event of a seed, up to its end or its violation.
-    fn trace(&self, seed: u64) -> Vec<String>;
+    /// Prints each event of a seed, up to its end or its violation.
+    fn trace(&self, seed: u64);
 
     /// Returns about `rows` events of a seed: those that lead to its violation, or else its first.
     fn timeline(&self, seed: u64, rows: usize) -> Timeline;

@@ -111,7 +111,7 @@ impl World for Options {
         with_protocol!(self.kind, run(seed, self))
     }
 
-    fn trace(&self, seed: u64) -> Vec<String> {
+    fn trace(&self, seed: u64) {
         with_protocol!(self.kind, trace(seed, self))
     }
 
@@ -129,11 +129,10 @@ fn run<P: Protocol<Msg: CommitLabel>>(seed: u64, options: &Options) -> Result<Se
     catch(|| simulation.play(options.steps)).map_err(|violation| simulation.explain(&violation))
 }
 
-fn trace<P: Protocol<Msg: CommitLabel>>(seed: u64, options: &Options) -> Vec<String> {
+fn trace<P: Protocol<Msg: CommitLabel>>(seed: u64, options: &Options) {
     let mut simulation = Simulation::<P>::draw(seed, options);
-    simulation.lines = Some(Vec::new());
+    simulation.is_traced = true;
     let _reported_by_the_search = catch(|| simulation.play(options.steps));
-    simulation.lines.unwrap_or_default()
 }
 
 fn timeline<P: Protocol<Msg: CommitLabel>>(seed: u64, options: &Options, rows: usize) -> Timeline {

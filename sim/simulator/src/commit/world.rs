@@ -25,6 +25,7 @@ use super::log::{Log, Synced};
 use super::recorder::Recorder;
 use super::store::{self, Ended, KEYS, Make, Store, Work};
 use crate::labels::{CommitLabel, Label as _};
+use crate::search::print;
 use crate::world::name_of;
 
 /// Transactions in progress at a time.
@@ -114,8 +115,8 @@ pub struct Simulation<P: Protocol> {
     chaos: Chaos,
     counters: Counters,
     trace: Trace,
-    /// Set if the run is traced.
-    pub lines: Option<Vec<String>>,
+    /// Whether each event is printed.
+    pub is_traced: bool,
     /// Set if the run is drawn.
     pub recorder: Option<Recorder>,
     /// The number of messages that machines have sent to other nodes.
@@ -160,7 +161,7 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
             chaos: Chaos::new(swarm, &chaos, Nanos::ZERO, &root),
             counters: Counters::new(),
             trace: Trace::new(),
-            lines: None,
+            is_traced: false,
             recorder: None,
             messages: 0,
             steps: 0,
@@ -390,8 +391,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     fn step(&mut self, ix: usize, role: Role, input: Input<P::Msg>) {
         let member = &mut self.members[ix];
         let now = member.clock.now_at(self.now);
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {:?} {role:?} {input:?}", self.now, member.id));
+        if self.is_traced {
+            print(format!("{:?} {:?} {role:?} {input:?}", self.now, member.id));
         }
         let id = member.id;
         let kind = kind_of(&input);
@@ -527,8 +528,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
         if !member.is_up() {
             return;
         }
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {:?} crashes", self.now, member.id));
+        if self.is_traced {
+            print(format!("{:?} {:?} crashes", self.now, member.id));
         }
         if let Some(recorder) = &mut self.recorder {
             recorder.crashed(self.now, member.id);
@@ -563,8 +564,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
         if member.boot > 1 {
             self.counters.hit("restarts");
         }
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {id:?} starts, boot {}", self.now, member.boot));
+        if self.is_traced {
+            print(format!("{:?} {id:?} starts, boot {}", self.now, member.boot));
         }
         if let Some(recorder) = &mut self.recorder {
             recorder.started(self.now, id, &roles);
@@ -608,8 +609,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
 
     fn on_fault(&mut self, fault: &Fault) {
         self.trace.event(self.now, NodeId(0), "fault", fault);
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {fault:?}", self.now));
+        if self.is_traced {
+            print(format!("{:?} {fault:?}", self.now));
         }
         if let Some(recorder) = &mut self.recorder {
             recorder.fault(self.now, fault);
@@ -724,8 +725,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
         let fails = self.traits.resources_fail && !self.is_over && self.rng.chance(Ppm(1_000));
         let Member { id, store, .. } = &mut self.members[ix];
         let (id, store) = (*id, store.as_mut().expect("a participant has one"));
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {id:?} resource {op:?} fails: {fails}", self.now));
+        if self.is_traced {
+            print(format!("{:?} {id:?} resource {op:?} fails: {fails}", self.now));
         }
         match op {
             ResourceOp::Prepare { txn, .. } if fails => {
@@ -866,8 +867,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     }
 
     fn on_reply(&mut self, txn: TxnId, result: Result<Outcome, CommitError>) {
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} client of {txn:?}: {result:?}", self.now));
+        if self.is_traced {
+            print(format!("{:?} client of {txn:?}: {result:?}", self.now));
         }
         let known = self.asked.get(&txn).map(|asked| asked.answered);
         match result {
@@ -926,8 +927,8 @@ impl<P: Protocol<Msg: CommitLabel>> Simulation<P> {
     }
 
     fn on_event(&mut self, ix: usize, role: Role, event: Event) {
-        if let Some(lines) = &mut self.lines {
-            lines.push(format!("{:?} {:?} {role:?} {event:?}", self.now, self.members[ix].id));
+        if self.is_traced {
+            print(format!("{:?} {:?} {role:?} {event:?}", self.now, self.members[ix].id));
         }
         let id = self.members[ix].id;
         match event {

@@ -19,6 +19,7 @@ use triune_sim::{FaultClass, SeedRun};
 use self::recorder::Recorder;
 use crate::error::Error;
 use crate::labels::Vocabulary;
+use crate::search::print;
 use crate::timeline::Timeline;
 use crate::world::{Consensus, World, catch, name_of, one_of};
 
@@ -96,7 +97,7 @@ impl World for Options {
         })
     }
 
-    fn trace(&self, seed: u64) -> Vec<String> {
+    fn trace(&self, seed: u64) {
         match self.protocol {
             Consensus::Raft => trace::<Raft>(seed, &self.plan()),
             Consensus::Paxos => trace::<Paxos>(seed, &self.plan()),
@@ -122,12 +123,8 @@ impl World for Options {
     }
 }
 
-fn trace<S: Subject>(seed: u64, plan: &Plan) -> Vec<String> {
-    let lines = Rc::new(RefCell::new(Vec::new()));
-    let sink = Rc::clone(&lines);
-    let _reported_by_the_search =
-        catch(|| world::watch::<S>(seed, plan, move |line| sink.borrow_mut().push(line.to_string())));
-    lines.take()
+fn trace<S: Subject>(seed: u64, plan: &Plan) {
+    let _reported_by_the_search = catch(|| world::watch::<S>(seed, plan, print));
 }
 
 fn timeline<S: Subject + Vocabulary + 'static>(seed: u64, plan: &Plan, rows: usize) -> Timeline {

@@ -44,6 +44,7 @@ use self::plan::{Plan, Workload};
 use self::recorder::Recorder;
 use self::world::Simulation;
 use crate::error::Error;
+use crate::search::print;
 use crate::timeline::Timeline;
 use crate::world::{Consensus, World, catch, name_of};
 
@@ -134,11 +135,10 @@ impl World for Options {
         self.play(&mut Simulation::draw(seed, self.plan()), seed)
     }
 
-    fn trace(&self, seed: u64) -> Vec<String> {
+    fn trace(&self, seed: u64) {
         let mut simulation = Simulation::draw(seed, self.plan());
-        simulation.trace = Trace::with_lines(usize::MAX);
+        simulation.trace = Trace::with_sink(|line| print(line));
         let _reported_by_the_search = self.play(&mut simulation, seed);
-        simulation.trace.lines().map(str::to_owned).collect()
     }
 
     fn timeline(&self, seed: u64, rows: usize) -> Timeline {

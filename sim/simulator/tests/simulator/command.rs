@@ -16,6 +16,16 @@ fn one_seed_prints_the_same_trace_twice() {
 }
 
 #[test]
+fn a_trace_has_the_log_messages_between_the_events() {
+    for world in ["consensus raft --steps 600", "member raft --steps 100"] {
+        let trace = passes(&format!("{world} --trace"));
+        let is_logged = |line: &str| line.starts_with("DEBUG ") && line.contains("triune_consensus::raft");
+        let first = trace.lines().position(is_logged).expect(world);
+        assert!(first > 0 && trace.lines().skip(first).any(|line| line.contains(" send ")), "{world}");
+    }
+}
+
+#[test]
 fn many_seeds_are_counted_the_same_on_one_thread_and_on_two() {
     let [one, two] = [1, 2].map(|threads| passes(&format!("consensus raft --seeds 6 --steps 500 --threads {threads}")));
     assert!(one.starts_with("6 seeds passed, "), "{one}");

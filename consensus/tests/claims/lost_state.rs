@@ -4,6 +4,7 @@
 
 use triune_consensus::invariants::Subject;
 use triune_consensus::world::Registers;
+use triune_consensus::{ConfigChange, Index};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use crate::pump::Pump;
@@ -25,12 +26,16 @@ fn lose_state<S: Subject>(missed: u64) -> (Pump<S>, [NodeId; 3]) {
         pump.checkpoint(id);
         pump.crash(id, 0);
     }
-    let node = pump.nodes.get_mut(&corrupt).unwrap();
-    node.machine = Registers::default();
-    node.durable_machine = Registers::default();
+    delete_state(&mut pump, corrupt);
     pump.restart(corrupt);
     assert!(pump.view(corrupt).applied < pump.view(corrupt).base.index);
     (pump, [corrupt, intact, lagging])
+}
+
+fn delete_state<S: Subject>(pump: &mut Pump<S>, id: NodeId) {
+    let node = pump.nodes.get_mut(&id).unwrap();
+    node.machine = Registers::default();
+    node.durable_machine = Registers::default();
 }
 
 fn assert_has_all_writes<S: Subject>(pump: &Pump<S>, id: NodeId) {
@@ -75,10 +80,43 @@ fn it_acknowledges_during_the_transfer_and_keeps_those_entries<S: Subject>() {
     assert_eq!(pump.nodes[&corrupt].machine.values, pump.nodes[&intact].machine.values);
 }
 
+/// The first start skips the corrupt entry, because the state covers it, and forgets the configuration before it. If
+/// the entry stayed on the disk, the second start would find no configuration for the log that precedes it.
+fn a_corrupt_entry_that_the_state_covered_does_not_prevent_a_start<S: Subject>() {
+    let mut pump = Pump::<S>::new(3);
+    let leader = pump.elect();
+    let corrupt = NodeId(leader.0 % 3 + 1);
+    let learner = NodeId(4);
+    pump.add(learner.0, None, |_| {});
+    for value in 0..WRITES {
+        pump.put(leader, 0, value);
+        pump.settle();
+    }
+    pump.change(leader, ConfigChange::AddLearner(learner));
+    pump.pass(Nanos::from_secs(2));
+    pump.checkpoint(corrupt);
+    pump.crash(corrupt, 0);
+    let image = &mut pump.nodes.get_mut(&corrupt).unwrap().image;
+    image.corrupt_entries(Index(3), Index(3));
+    assert!(!image.corrupt.is_empty());
+    pump.restart(corrupt);
+
+    // This rewrites the hard state, which holds the configurations.
+    let leader = pump.elect();
+    pump.change(leader, ConfigChange::Remove(learner));
+    pump.pass(Nanos::from_secs(2));
+    pump.crash(corrupt, 0);
+    delete_state(&mut pump, corrupt);
+    pump.restart(corrupt);
+    pump.pass(Nanos::from_secs(20));
+    assert_has_all_writes(&pump, corrupt);
+}
+
 fn check<S: Subject>() {
     its_log_brings_a_lagging_replica_up_to_date::<S>();
     the_group_waits_if_only_an_absent_replica_has_the_writes::<S>();
     it_acknowledges_during_the_transfer_and_keeps_those_entries::<S>();
+    a_corrupt_entry_that_the_state_covered_does_not_prevent_a_start::<S>();
 }
 
 const WRITES: u64 = 40;

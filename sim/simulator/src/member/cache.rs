@@ -25,6 +25,7 @@ use triune_member::store::Ops;
 use triune_member::testing::Member;
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
+use triune_txn::global::RetryReason;
 
 use crate::member::clocks::Clocks;
 use crate::member::fills::{self, FillChecker, Load};
@@ -366,6 +367,11 @@ const fn is_relative(token: u64) -> bool {
 
 fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str> {
     condition.then_some(()).ok_or(otherwise)
+}
+
+/// Whether `error` is the rejection that a transaction gets after [`STALE_MS_MIN`] behind a script.
+pub fn is_stale(error: &RequestError) -> bool {
+    error.as_own() == Some(&RetryReason::Stale)
 }
 
 const DB: u8 = 8;

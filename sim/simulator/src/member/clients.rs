@@ -15,9 +15,8 @@ use triune_sim::checker::Operation;
 use triune_sim::checker::order::{self, Act, ActResult, Compare, Event, KeyRange, Kv, Op, Relation, Target};
 use triune_sim::checker::register::{self, Expect, RegisterOp, RegisterRet, Seen};
 use triune_transport::Nanos;
-use triune_txn::global::RetryReason;
 
-use crate::member::cache::STALE_MS_MIN;
+use crate::member::cache::{STALE_MS_MIN, is_stale};
 use crate::member::orders::Orders;
 use crate::member::typed::{Reply, read_call};
 
@@ -288,7 +287,7 @@ impl Clients {
             // It has waited too long behind a script of the cache.
             Err(error)
                 if matches!(asked.kind, Kind::Order(_))
-                    && error == RequestError::from(RetryReason::Stale)
+                    && is_stale(&error)
                     && now.since(at) >= Nanos::from_millis(STALE_MS_MIN) => {}
             Err(error)
                 if asked.kind == Kind::Compact

@@ -28,7 +28,7 @@ use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, RetryReason, Transaction};
 
-use crate::member::cache::STALE_MS_MIN;
+use crate::member::cache::{STALE_MS_MIN, is_stale};
 use crate::member::redis::Socket;
 
 /// Events that must occur over many seeds.
@@ -432,10 +432,6 @@ fn gathered() -> SlotMap {
 fn span_of(tag: &str, group: GroupId) -> Span {
     let slot = triune_cache::slot(tag.as_bytes());
     Span::new(slot..=slot, group)
-}
-
-fn is_stale(error: &RequestError) -> bool {
-    error.as_own() == Some(&RetryReason::Stale)
 }
 
 /// Reads the last writer's token from the key-value store, and replaces it in the success branch.

@@ -211,7 +211,7 @@ pub enum TxnError {
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
     /// A key has changed since a script has used it, or the transaction has waited too long behind a script. Retry.
-    #[error("a cache key has changed since it was read; try again")]
+    #[error("the transaction waited too long behind a script, or a key of its own scripts has changed; try again")]
     Stale = 23,
     /// A script was stopped or has exceeded a limit, or an [unattended](Scripts::unattended) one has ended with an
     /// error. Correct it.

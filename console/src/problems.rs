@@ -302,7 +302,7 @@ fn of_health(Health { condition, delay_ms, log_wait_ms }: Health, problems: &mut
         let advice = format!("A write has waited {}. Check the disk and its file system.", duration(log_wait_ms));
         problems.member_out(Alert::MemberSlow, "The disk is stalled", &advice);
     } else if condition >= Condition::Slow {
-        let advice = "It transfers leadership to other members. Check its disk, CPU and network.";
+        let advice = "It transfers leadership to other members. Check its disk, CPU and network, and look for a long-running command.";
         problems.warning(
             Alert::MemberSlow,
             "A member is much slower than the others",

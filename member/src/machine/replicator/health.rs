@@ -743,7 +743,7 @@ fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: He
         Condition::Slow if before < Condition::Slow => tracing::warn!(
             delay_ms,
             log_wait_ms,
-            "this member is much slower than the others, and is transferring its leaderships; check its disk, CPU and network"
+            "this member is much slower than the others, and is transferring its leaderships; check its disk, CPU and network, and look for a long-running command"
         ),
         Condition::Slow => tracing::info!("disk writes resumed"),
         Condition::Recovering => tracing::info!("this member is no longer slower than the others"),

@@ -626,13 +626,16 @@ impl Zab {
         true
     }
 
-    /// Truncates the history from `index` on.
-    pub(super) fn truncate_from(&mut self, index: Index) {
+    /// Truncates the history after `upto`, if it continues there.
+    pub(super) fn truncate_after(&mut self, upto: Index) {
+        if upto >= self.log.last().index {
+            return;
+        }
         assert!(
-            index > self.commit || has_bug!(self.cfg, ZabTruncCommitted),
+            upto >= self.commit || has_bug!(self.cfg, ZabTruncCommitted),
             "Z8: a truncation reaches into what is committed"
         );
-        self.truncate_log(index);
+        self.truncate_log(upto.next());
     }
 
     /// Raises the commit index, and activates the configurations that are now committed.

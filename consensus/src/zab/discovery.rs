@@ -27,7 +27,8 @@
 //! 2. The best history has the greatest (f.a, last zxid), in this order (l.1.2; Z3). f.a first: a history that ends
 //!    with a later zxid may be the remains of an older leader.
 //! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
-//!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
+//!    claims more than it has. It truncates only entries that the best history is seen to lack, and those are not
+//!    committed. Invariant 5 depends on that: a replica must not forget a committed change that it has acknowledged.
 //! 4. A corrupt history is never chosen, but its replica's promise counts: it blocks older leaders and rivals for this
 //!    epoch. Two conditions must hold. The promises form an election quorum, and the replicas with unknown histories
 //!    could not have committed anything alone. A replica whose history never reached a configuration lost nothing under
@@ -226,16 +227,15 @@ impl Zab {
         }
     }
 
-    /// Adopts the history of `source`: truncates the difference and requests the missing entries.
+    /// Begins to adopt the history of `source`.
     fn pull(&mut self, source: NodeId, summary: &HistorySummary, out: &mut Effects<ZabMsg>) {
         tracing::debug!(peer = %source, last = ?summary.last, "copying the newest history before leading");
+        // This is only a lower bound, because the summary omits the epochs below its commit. So nothing is truncated yet.
         let common = last_common(&self.log, self.known_common(summary), &summary.runs);
-        if common < self.log.last() {
-            self.truncate_from(common.index.next());
-        }
         if let Some(lead) = self.lead.as_mut() {
             lead.phase = Phase::Pulling(Pulling {
                 source,
+                common,
                 last: summary.last,
                 progressed_at: self.now,
                 request: PullKind::Entries,
@@ -248,21 +248,29 @@ impl Zab {
 
     /// A committed position that both histories must contain.
     fn known_common(&self, summary: &HistorySummary) -> Position {
-        let own = self.log.position_at(self.commit).expect("the log reaches down to the commit");
+        let own = self.committed_position();
         if self.log.matches(summary.committed) { own.max(summary.committed) } else { own }
+    }
+
+    fn committed_position(&self) -> Position {
+        self.log.position_at(self.commit).expect("the log reaches down to the commit")
     }
 
     /// Requests the next batch, or proceeds once the history is complete.
     pub(super) fn pull_next(&mut self, kind: PullKind, out: &mut Effects<ZabMsg>) {
         let now = self.now;
-        let last = self.log.last();
+        let committed = self.committed_position();
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
         let Phase::Pulling(pulling) = &mut lead.phase else {
             return;
         };
-        if pulling.last == last {
+        // A snapshot raises the commit, whether it was installed or declined.
+        pulling.common = pulling.common.max(committed);
+        let after = pulling.common;
+        if after == pulling.last {
+            self.truncate_after(after.index);
             self.begin_synchronization(out);
             return;
         }
@@ -270,10 +278,10 @@ impl Zab {
         pulling.request = kind;
         let source = pulling.source;
         let epoch = lead.epoch;
-        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last, kind }, self.after_hard_state(), out);
+        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after, kind }, self.after_hard_state(), out);
     }
 
-    /// Appends a batch of the best history, and requests the next.
+    /// Appends a batch of the best history in place of the entries that conflict with it, and requests the next.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,
@@ -282,22 +290,34 @@ impl Zab {
         entries: Vec<Entry>,
         out: &mut Effects<ZabMsg>,
     ) {
-        let last = self.log.last();
-        let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
-            return;
-        };
-        let Phase::Pulling(pulling) = lead.phase else {
+        let Some(pulling) = self.pulling().filter(|_| epoch == self.accepted) else {
             return;
         };
         let batch_end = entries.last().map_or(prev, |entry| entry.position);
-        let is_next_batch = pulling.source == from && prev == last && batch_end <= pulling.last;
+        let is_next_batch = pulling.source == from && prev == pulling.common && batch_end <= pulling.last;
         // Of several probes that have found one loss, only the first resends the request.
         let is_late_probe = entries.is_empty() && pulling.request != PullKind::Probe;
         if !is_next_batch || is_late_probe || self.receiver.is_installing() {
             return;
         }
-        if self.append_received(entries) {
-            self.pull_next(PullKind::Entries, out);
+
+        if let Some(first_new) = entries.get(self.log.known_count(&entries)) {
+            self.truncate_after(first_new.position.index.prev());
+        }
+        if !self.append_received(entries) {
+            return;
+        }
+        if let Some(Leader { phase: Phase::Pulling(pulling), .. }) = self.lead.as_deref_mut() {
+            pulling.common = batch_end;
+        }
+        self.pull_next(PullKind::Entries, out);
+    }
+
+    /// The progress of this prospective leader, if it is copying a better history.
+    pub(super) fn pulling(&self) -> Option<Pulling> {
+        match self.lead.as_ref()?.phase {
+            Phase::Pulling(pulling) => Some(pulling),
+            _ => None,
         }
     }
 }
@@ -435,7 +455,7 @@ impl Zab {
 
     /// Summarizes this replica's history for ACK-E.
     pub(super) fn history_summary(&self) -> HistorySummary {
-        let committed = self.log.position_at(self.commit).expect("the log reaches down to the commit");
+        let committed = self.committed_position();
         HistorySummary {
             current: self.current,
             last: self.log.last(),

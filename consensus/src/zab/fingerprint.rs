@@ -119,10 +119,11 @@ fn hash_leader(hash: &mut StateHash<'_>, lead: &Leader) {
     hash.epoch(*epoch);
     match phase {
         Phase::Discovery => hash.number(0),
-        Phase::Pulling(Pulling { source, last, progressed_at, request }) => {
+        Phase::Pulling(Pulling { source, common, last, progressed_at, request }) => {
             hash.number(1);
             hash.number(*request as u64);
             hash.node(*source);
+            hash.position(*common);
             hash.position(*last);
             hash.age(*progressed_at);
         }

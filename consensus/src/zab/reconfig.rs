@@ -119,7 +119,8 @@ impl Zab {
         let members: BTreeSet<NodeId> = self.possible_configs().flat_map(|(_, config)| config.members()).collect();
         let me = self.cfg.node;
         let now = self.now;
-        let last = self.log.last().index;
+        // A pull may still truncate the entries after the common ones.
+        let last = self.pulling().map_or(self.log.last(), |pulling| pulling.common).index;
         if let Some(lead) = self.lead.as_mut() {
             lead.peers.retain(|node, _| members.contains(node));
             for node in members.into_iter().filter(|node| *node != me) {

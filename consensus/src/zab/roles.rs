@@ -167,6 +167,8 @@ pub(super) struct EpochAck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pulling {
     pub(super) source: NodeId,
+    /// This replica's history is known to equal that of `source` up to here. Its later entries may or may not.
+    pub(super) common: Position,
     /// The end of the history that is being copied.
     pub(super) last: Position,
     /// When the last batch came, or was requested.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, NodeId};
 
-use super::{Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
+use super::{Leader, Phase, Stage, Zab, wire::ZabMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{Applying, Fetched, InstallsSnapshots, Progress, Replicates, SendContext, SnapshotMsg, Snapshots};
@@ -102,8 +102,8 @@ impl Zab {
         {
             peer.progress.on_snapshot_request(at_least, self.apply.applied(), self.now);
         }
-        // The best history starts after the end of this one, and its owner has no snapshot to close the gap.
-        if self.pulls_from() == Some(from) && self.log.last().index < at_least {
+        // The best history starts after the part that is copied, and its owner has no snapshot to close the gap.
+        if self.pulling().is_some_and(|pulling| pulling.source == from && pulling.common.index < at_least) {
             self.abandon_pull(out);
         }
     }
@@ -197,10 +197,7 @@ impl Zab {
 
     /// The peer from which this prospective leader copies a better history.
     fn pulls_from(&self) -> Option<NodeId> {
-        match self.lead.as_ref().map(|lead| lead.phase) {
-            Some(Phase::Pulling(Pulling { source, .. })) => Some(source),
-            _ => None,
-        }
+        self.pulling().map(|pulling| pulling.source)
     }
 
     pub(super) fn on_offer(&mut self, from: NodeId, epoch: Epoch, meta: SnapshotMeta, out: &mut Effects<ZabMsg>) {

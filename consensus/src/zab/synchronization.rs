@@ -288,8 +288,8 @@ impl Zab {
         if cuts_committed || !self.log.matches(to) {
             tracing::error!(peer = %from, ?to, commit = ?self.commit, "Z8: the leader requested truncation at a committed or unknown position");
             self.resync(out);
-        } else if to < self.log.last() {
-            self.truncate_from(to.index.next());
+        } else {
+            self.truncate_after(to.index);
         }
     }
 

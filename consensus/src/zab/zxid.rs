@@ -47,7 +47,7 @@ impl fmt::Debug for Zxid {
 }
 
 /// The last position that `log` shares with another history, given that history's epoch ranges above a known common
-/// position.
+/// position. If ranges are missing, the result is still common, but may not be the last.
 ///
 /// Two histories that share a transaction share everything before it (a leader's history is accepted before anything it
 /// proposes), so the greatest common position bounds all common ones.

@@ -781,6 +781,34 @@ fn a_prospective_leader_asks_a_quorum_of_every_configuration_that_may_be_in_forc
     assert!(pump.view(leader).config.voters.contains(&D), "the change was in the best history");
 }
 
+/// The summary of the best history does not say which entries precede its commit. If the candidate truncated its own
+/// on that account, the old voters would forget the change that has replaced them.
+#[test]
+fn a_failed_pull_keeps_the_change_that_the_candidate_has_acknowledged() {
+    let mut pump = with_observer();
+    // A and C commit the change from {A, B, C} to {A, C, D}. C does not learn of the commit, nor of the next one.
+    pump.isolate(B);
+    pump.change(A, ConfigChange::Replace { old: B, new: D });
+    pump.settle_until(|f| f.to == C && !matches!(f.msg, ZabMsg::Propose { .. }));
+    pump.isolate(C);
+    pump.put(A, 0, 1);
+    pump.settle();
+    assert_eq!((commit(&pump, C), last(&pump, C).index, commit(&pump, D)), (Index(1), Index(2), Index(3)));
+
+    pump.crash(A, 0);
+    pump.cut.clear();
+    pump.campaign(3);
+    pump.settle_until(|f| matches!(f.msg, ZabMsg::Pull { .. }));
+    assert!(pump.net.iter().any(|f| (f.from, f.to) == (C, D)), "C pulls from D");
+    pump.isolate(D);
+    pump.pass(Nanos(T.0 * 5));
+    assert_eq!(pump.leader(), None, "B and C are a quorum only of the old configuration");
+
+    pump.cut.clear();
+    pump.pass(Nanos(T.0 * 5));
+    assert_eq!(applied_values(&pump, C), [1]);
+}
+
 #[test]
 fn a_leader_that_is_removed_transfers_leadership() {
     let mut pump = led_by(3, 1);

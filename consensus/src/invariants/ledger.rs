@@ -34,13 +34,22 @@ impl Ledger {
 
     /// The epoch of the entry committed at `index`.
     pub(super) fn committed_epoch(&self, index: Index) -> Option<Epoch> {
-        let at = usize::try_from(index.0).ok()?.checked_sub(1)?;
-        self.committed.get(at).map(|(epoch, _)| *epoch)
+        self.committed_at(index).map(|(epoch, _)| epoch)
+    }
+
+    /// The epoch of the leader that committed the entry at `position`, if one has.
+    pub(super) fn committer_of(&self, position: Position) -> Option<Epoch> {
+        self.committed_at(position.index).filter(|(epoch, _)| *epoch == position.epoch).map(|(_, by)| by)
     }
 
     /// The highest committed index.
     #[cfg(feature = "zab")]
     pub(super) fn committed_max(&self) -> Index {
         Index(self.committed.len() as u64)
+    }
+
+    fn committed_at(&self, index: Index) -> Option<(Epoch, Epoch)> {
+        let at = usize::try_from(index.0).ok()?.checked_sub(1)?;
+        self.committed.get(at).copied()
     }
 }

@@ -220,10 +220,8 @@ pub(crate) enum PrepareResult {
 
 impl<S: BranchState> Cohort<S> {
     pub(crate) fn branch_status(&mut self, txn: TxnId) -> BranchStatus<'_, S> {
-        if !self.branches.contains_key(&txn) && self.marks.covers(txn) {
-            return BranchStatus::Forgotten;
-        }
         match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
+            None if self.marks.covers(txn) => BranchStatus::Forgotten,
             None => BranchStatus::Unknown,
             Some(Stage::Working(branch_state)) => BranchStatus::Working(branch_state),
             Some(Stage::Prepared { branch_state, .. }) => BranchStatus::Prepared(branch_state),

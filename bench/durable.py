@@ -1,6 +1,6 @@
 """Compares writes and reads with Redis, PostgreSQL, Apache Kafka and etcd: python -m bench durable [ROW...]
 
-    row        load                                                    peer
+    row        load                                                    baseline
     set        redis-benchmark -r 200000 -d 64 at the leader: 1        Redis with appendfsync always, and two replicas
                client, and 50 with pipelines of 1 and 16               that it does not wait for
     get        the same with 50, also with --consensus-read=read-index the same
@@ -28,12 +28,12 @@ that they defer counts as theirs and does not slow the other side. Use a quiet m
 you want to measure.
 
     ROUNDS          runs of each side (5)          TRIUNE      the binary (a release build)
-    SECONDS_EACH    the length of a run (5)        TRIUNE_OLD  a second binary, as a further peer
-    STEADY_SECONDS  as in `kafka` (60)             PEERS       0 leaves out all peers but TRIUNE_OLD (1)
+    SECONDS_EACH    the length of a run (5)        TRIUNE_OLD  a second binary, as a further baseline
+    STEADY_SECONDS  as in `kafka` (60)             PEERS       0 compares only with TRIUNE_OLD (1)
     KEYS            for `footprint` (1000000)      OUT         the directory for the results (a new one)
     SETBIT_SECONDS  for `setbit` (60)              ARCHIVE_DIR for `archive` (the members' disk)
 
-It installs the peers on first use, which needs micromamba, mvn, Go and, for Debian's packages, root.
+It installs the baselines on first use, which needs micromamba, mvn, Go and, for Debian's packages, root.
 It needs cc, java and 15 GB of disk, and takes about 20 minutes.
 """
 

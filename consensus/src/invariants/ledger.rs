@@ -38,6 +38,7 @@ impl Ledger {
     }
 
     /// The epoch of the leader that committed the entry at `position`, if one has.
+    #[cfg(feature = "zab")]
     pub(super) fn committer_of(&self, position: Position) -> Option<Epoch> {
         self.committed_at(position.index).filter(|(epoch, _)| *epoch == position.epoch).map(|(_, by)| by)
     }

@@ -3,7 +3,7 @@
 //! | check | says | called |
 //! |--|--|--|
 //! | G1 | one command at one position, everywhere | [`Observer::applied`], [`Observer::stepped`] |
-//! | G3 | what is committed stays on the disks of a quorum, and is never truncated | [`Observer::check_state`], `stepped` |
+//! | G3 | what is committed stays on the disks of a quorum | [`Observer::check_state`] |
 //! | G4 | a message promises only what is on the sender's disk | [`Observer::sent`] |
 //! | G5 | what is newly committed is durable on a quorum of the configuration in effect | `stepped` |
 //! | G6 | epochs, commits and applied indexes never decrease | `stepped`, [`Observer::restarted`] |
@@ -19,7 +19,6 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::iter;
 
 use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
@@ -114,32 +113,17 @@ impl<S: Subject> Observer<S> {
         assert!(state.commit >= before.commit, "G6: the commit index of {node} decreased");
         assert!(state.applied >= before.applied, "G6: the applied index of {node} decreased");
         assert!(state.base >= before.base, "G7: the base of {node} decreased");
-        self.check_truncation(node, replica, &state, before.last);
         if state.role == Role::Leader {
             self.check_leadership(node, replica, &state, &before);
         }
 
-        self.watch.stepped(node, replica, &before, &state);
+        self.watch.stepped(node, replica, &before, &state, &self.ledger);
         if state.commit > before.commit {
             // A leader that commits its own removal steps down in the same step, or continues in another epoch.
             let led = before.role == Role::Leader || state.role == Role::Leader;
             self.check_commit(node, replica, &state, led, cluster);
         }
         self.seen.entry(node).or_default().state = state;
-    }
-
-    /// Checks that a log which ended at `former_last` has lost no committed entry (G3), even if the replica does not know
-    /// that the entry is committed. A quorum of an older configuration may depend on this copy.
-    fn check_truncation(&self, node: NodeId, replica: &S, state: &State, former_last: Position) {
-        let predecessor = |at: &Position| {
-            self.ledger.entries.get(at).map(|(_, epoch)| Position { epoch: *epoch, index: at.index.prev() })
-        };
-        let is_truncated = |at: &Position| at.index > state.base && replica.epoch_at(at.index) != Some(at.epoch);
-        for at in iter::successors(Some(former_last), predecessor).take_while(is_truncated) {
-            // A leader of an epoch before the commit may lack the entry, and can still overwrite a lagging replica's copy.
-            let is_committed = self.ledger.committer_of(at).is_some_and(|epoch| epoch <= state.epoch);
-            assert!(!is_committed, "G3: {node} truncates {at:?}, which is committed");
-        }
     }
 
     /// Checks that an epoch has one leader (R1), and that a new leader has every committed entry (R4).

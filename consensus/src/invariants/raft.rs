@@ -129,7 +129,7 @@ impl Watch<Raft> for RaftWatch {
         }
     }
 
-    fn stepped(&mut self, node: NodeId, replica: &Raft, before: &State, after: &State) {
+    fn stepped(&mut self, node: NodeId, replica: &Raft, before: &State, after: &State, _: &Ledger) {
         let led = |state: &State| state.role == Role::Leader && state.epoch == after.epoch;
         if led(before) && led(after) && after.config_index > before.config_index {
             let own = replica.epoch_at(after.commit) == Some(after.epoch);

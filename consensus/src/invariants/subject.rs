@@ -131,8 +131,8 @@ pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
     }
 
     /// Checks a replica's states before and after one input.
-    fn stepped(&mut self, node: NodeId, replica: &S, before: &State, after: &State) {
-        let _ = (node, replica, before, after);
+    fn stepped(&mut self, node: NodeId, replica: &S, before: &State, after: &State, ledger: &Ledger) {
+        let _ = (node, replica, before, after, ledger);
     }
 
     /// Checks a leader that has committed new entries, up to `after.commit`.

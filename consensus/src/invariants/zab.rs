@@ -9,11 +9,12 @@
 //! | Z5 | agreement, total order, integrity | the common checks (G1, G2) |
 //! | Z6 | only the leader of its epoch creates a transaction | `written` |
 //! | Z7 | DIFF, NEWLEADER and proposals of one synchronization leave no gap, no commit comes before its proposal | `sent` |
-//! | Z8 | TRUNC truncates nothing that is committed | `sent` |
+//! | Z8 | neither TRUNC nor a pull truncates what is committed | `sent`, `stepped` |
 //! | Z9 | no counter overflows | [`Zab::check_invariants`] |
 //! | Z10, G10 | `matched` is never too high | `check_leader` |
 
 use std::collections::BTreeMap;
+use std::iter;
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, IoSeq, Position, StreamBatch};
@@ -207,7 +208,8 @@ impl Watch<Zab> for ZabWatch {
         }
     }
 
-    fn stepped(&mut self, node: NodeId, _: &Zab, _: &State, after: &State) {
+    fn stepped(&mut self, node: NodeId, replica: &Zab, before: &State, after: &State, ledger: &Ledger) {
+        check_removed(node, replica, before, after, ledger);
         if after.role == Role::Leader {
             self.leads.insert(node, after.epoch);
         } else {
@@ -313,6 +315,19 @@ fn check_has_committed(node: NodeId, epoch: Epoch, ledger: &Ledger, cluster: &im
         let stored = replica.epoch_at(index);
         let committed = ledger.committed_epoch(index);
         assert!(committed.is_none() || stored == committed, "Z3: {node}, elected in {epoch:?}, lacks {index:?}");
+    }
+}
+
+/// Z8: a step removes no committed entry from the history, even if the replica does not know that it is committed. A
+/// quorum of an older configuration may depend on this copy.
+fn check_removed(node: NodeId, replica: &Zab, before: &State, after: &State, ledger: &Ledger) {
+    let predecessor =
+        |at: &Position| ledger.entries.get(at).map(|(_, epoch)| Position { epoch: *epoch, index: at.index.prev() });
+    let is_removed = |at: &Position| at.index > after.base && replica.epoch_at(at.index) != Some(at.epoch);
+    for at in iter::successors(Some(before.last), predecessor).take_while(is_removed) {
+        // A leader of an epoch before the commit may lack the entry, and can still truncate a lagging replica's copy.
+        let is_committed = ledger.committer_of(at).is_some_and(|epoch| epoch <= after.epoch);
+        assert!(!is_committed, "Z8: {node} truncates {at:?}, which is committed");
     }
 }
 

@@ -608,7 +608,7 @@ impl Zab {
 
 // Both.
 impl Zab {
-    /// Appends the new entries that continue this history. Returns whether they were valid.
+    /// Appends new entries, truncating any conflict. Returns whether they were valid.
     pub(super) fn append_received(&mut self, mut entries: Vec<Entry>) -> bool {
         let is_valid = |entry: &Entry| {
             let config = entry.kind == EntryKind::Config as u8;
@@ -622,6 +622,9 @@ impl Zab {
         }
 
         entries.drain(..known);
+        if let Some(first) = entries.first() {
+            self.truncate_after(first.position.index.prev());
+        }
         self.append_all(entries);
         true
     }

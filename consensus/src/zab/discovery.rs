@@ -281,7 +281,7 @@ impl Zab {
         self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after, kind }, self.after_hard_state(), out);
     }
 
-    /// Appends a batch of the best history in place of the entries that conflict with it, and requests the next.
+    /// Appends a batch of the best history, and requests the next.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,
@@ -294,15 +294,16 @@ impl Zab {
             return;
         };
         let batch_end = entries.last().map_or(prev, |entry| entry.position);
-        let is_next_batch = pulling.source == from && prev == pulling.common && batch_end <= pulling.last;
+        let is_next_batch = pulling.source == from && prev >= pulling.common && batch_end <= pulling.last;
         // Of several probes that have found one loss, only the first resends the request.
         let is_late_probe = entries.is_empty() && pulling.request != PullKind::Probe;
         if !is_next_batch || is_late_probe || self.receiver.is_installing() {
             return;
         }
-
-        if let Some(first_new) = entries.get(self.log.known_count(&entries)) {
-            self.truncate_after(first_new.position.index.prev());
+        // A source without a snapshot starts at its base, which this history may not reach.
+        if !self.log.matches(prev) {
+            self.abandon_pull(out);
+            return;
         }
         if !self.append_received(entries) {
             return;
@@ -479,12 +480,14 @@ impl Zab {
         if !has_promised || (kind == PullKind::Probe && self.serving.is_some()) {
             return;
         }
-        if after.index < self.log.base().index {
+        if after.index < self.log.base().index && !self.apply.has_lost_state() {
             // The entries were compacted away, so the prospective leader gets a snapshot first.
             self.start_upload(from, out);
             return;
         }
 
+        // Without a state there is no snapshot. The whole log is enough for a candidate that has the entries before it.
+        let after = after.max(self.log.base());
         self.drop_upload(out);
         if !self.log.matches(after) {
             return;

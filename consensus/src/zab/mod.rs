@@ -350,7 +350,7 @@ impl Zab {
             ZabMsg::Sync { .. } => {}
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
-            ZabMsg::SnapshotRequest { epoch, at_least } => self.on_snapshot_request(from, epoch, at_least, out),
+            ZabMsg::SnapshotRequest { epoch, at_least } => self.on_snapshot_request(from, epoch, at_least),
             ZabMsg::Offer { epoch, meta } => self.on_offer(from, epoch, *meta, out),
             ZabMsg::Chunk { epoch, position, offset, data } => self.on_chunk(from, epoch, position, offset, data, out),
             ZabMsg::ChunkReply { epoch, position, upto } => self.on_chunk_reply(from, epoch, position, upto, out),

@@ -65,7 +65,7 @@ impl SnapshotUpload {
 impl Zab {
     /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has compacted.
     pub(super) fn start_upload(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
-        if !self.apply.has_lost_state() && self.upload.as_ref().is_none_or(|upload| upload.to != to) {
+        if self.upload.as_ref().is_none_or(|upload| upload.to != to) {
             self.drop_upload(out);
             let mut progress = Progress::new(self.log.last().index, self.now);
             progress.snapshot();
@@ -87,13 +87,7 @@ impl Zab {
         }
     }
 
-    pub(super) fn on_snapshot_request(
-        &mut self,
-        from: NodeId,
-        epoch: Epoch,
-        at_least: Index,
-        out: &mut Effects<ZabMsg>,
-    ) {
+    pub(super) fn on_snapshot_request(&mut self, from: NodeId, epoch: Epoch, at_least: Index) {
         let Some(lead) = self.lead.as_mut().filter(|_| epoch == self.accepted) else {
             return;
         };
@@ -101,10 +95,6 @@ impl Zab {
             && let Some(peer) = lead.peers.get_mut(&from)
         {
             peer.progress.on_snapshot_request(at_least, self.apply.applied(), self.now);
-        }
-        // The best history starts after the part that is copied, and its owner has no snapshot to close the gap.
-        if self.pulling().is_some_and(|pulling| pulling.source == from && pulling.common.index < at_least) {
-            self.abandon_pull(out);
         }
     }
 
@@ -283,7 +273,7 @@ impl Zab {
 
     /// Ends the campaign of a prospective leader that cannot get a snapshot, or cannot store it. Its pings would keep
     /// the others from electing anyone for as long as it retried.
-    fn abandon_pull(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn abandon_pull(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(source) = self.pulls_from() else {
             return;
         };

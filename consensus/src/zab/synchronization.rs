@@ -33,8 +33,6 @@
 //!    synchronization are recognised by their id.
 //!
 //! # Repair
-//!
-//! # Repair
 //! The Zab side of log repair. `parts::repair` determines which part of a corrupt history is intact.
 //!
 //! The replica synchronizes like any late follower (l.3.3). Until then it acts as an observer, except that it still

@@ -118,16 +118,16 @@ pub enum ZabMsg {
     /// Requests the history after a position.
     Pull {
         epoch: Epoch,
-        /// The end of what the two histories share.
+        /// The last position that the two histories are known to share.
         after: Position,
         kind: PullKind,
     },
     /// A batch of the best history.
     History {
         epoch: Epoch,
-        /// The position before the first entry.
+        /// The position before the first entry: the requested one, or the base of a sender that has lost its state.
         prev: Position,
-        /// Contiguous entries after `prev`; never empty.
+        /// Contiguous entries after `prev`. The response to a probe has none.
         entries: Vec<Entry>,
     },
     /// Truncate the history after this position (TRUNC).

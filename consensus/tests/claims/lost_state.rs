@@ -51,6 +51,27 @@ fn its_log_brings_a_lagging_replica_up_to_date<S: Subject>() {
     assert_has_all_writes(&pump, corrupt);
 }
 
+/// As above, but the replica knows that entries are committed which the lagging one lacks.
+fn its_log_is_enough_if_its_commit_index_is_ahead<S: Subject>() {
+    let (mut pump, [corrupt, intact, lagging]) = lose_state::<S>(3);
+    pump.restart(intact);
+    for _ in 0..100 {
+        pump.now = pump.now.after(Nanos::from_millis(100));
+        pump.step(intact, triune_consensus::Input::Timeout);
+        pump.settle_until(|frame| frame.channel == Channel::Bulk);
+    }
+    pump.crash(intact, 0);
+    pump.net.clear();
+    pump.restart(lagging);
+    let [ahead, behind] = [corrupt, lagging].map(|id| pump.view(id));
+    assert!(ahead.applied < ahead.base.index && behind.commit < ahead.base.index && behind.last.index < ahead.commit);
+
+    assert_eq!(pump.elect(), lagging);
+    pump.pass(Nanos::from_secs(5));
+    assert_has_all_writes(&pump, lagging);
+    assert_has_all_writes(&pump, corrupt);
+}
+
 fn the_group_waits_if_only_an_absent_replica_has_the_writes<S: Subject>() {
     let (mut pump, [corrupt, intact, lagging]) = lose_state::<S>(30);
     pump.restart(lagging);
@@ -114,6 +135,7 @@ fn a_corrupt_entry_that_the_state_covered_does_not_prevent_a_start<S: Subject>()
 
 fn check<S: Subject>() {
     its_log_brings_a_lagging_replica_up_to_date::<S>();
+    its_log_is_enough_if_its_commit_index_is_ahead::<S>();
     the_group_waits_if_only_an_absent_replica_has_the_writes::<S>();
     it_acknowledges_during_the_transfer_and_keeps_those_entries::<S>();
     a_corrupt_entry_that_the_state_covered_does_not_prevent_a_start::<S>();

@@ -54,7 +54,7 @@ pub(crate) fn recover_configs(
         ConfigStack::recover(stored)?
     };
     // The log starts after corrupt entries that are applied. The hard state forgets their configurations, so the disk
-    // must drop them too. Otherwise a start after a loss of the state would find a hole that nothing precedes.
+    // must drop them too. Otherwise a start after a loss of the state would lack the configuration before the hole.
     let release = Some(log.base().index).filter(|base| *base > from.base.index);
     Ok((configs, Batch { release, ..Batch::default() }))
 }

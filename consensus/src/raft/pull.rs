@@ -17,8 +17,8 @@
 //!
 //! 1. Only a replica without a known leader pulls. A follower that hears from its leader does not serve pulls.
 //! 2. Only a more up-to-date log (3.6.1) is pulled. It is a prefix of the log of its last term's leader, which by
-//!    leader completeness has every committed entry of the older log. So even a late batch never truncates a committed
-//!    entry.
+//!    leader completeness has every entry that was committed up to that term. So even a late batch truncates none of
+//!    those.
 //! 3. Pulled entries are not acknowledged. A later leader counts them once it has replicated past them.
 //! 4. Entries to be truncated may have been acknowledged in the current term. The replica therefore moves to a new term
 //!    first, which invalidates that leader's match index (R9).

@@ -1,7 +1,7 @@
 //! Sends the same random commands to a keyspace and to `redis-server` 8.8, and compares the replies byte for byte.
 //!
 //! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance, on its clock or on
-//! its layout in memory. `SEEDS` sets the length of the run.
+//! its layout in memory. `SEEDS` sets the minimum length of the run.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -21,18 +21,23 @@ use crate::{Client, request, seeds, slices};
 fn random_commands_get_the_replies_of_redis() {
     let mut pair =
         Pair { ours: Client::new(0), replica: None, redis: Redis::start("replies"), succeeded: BTreeSet::new() };
-    let failures: Vec<_> = seeds(40).filter_map(|seed| pair.run(seed).err()).collect();
+    let seeds = seeds(40);
+    let mut further_seeds = seeds.end..seeds.end + 400;
+    let failures: Vec<_> = seeds.filter_map(|seed| pair.run(seed).err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    for command in
-        Command::rows().filter(|row| row.is_data() && !row.name.starts_with("object") && !row.name.ends_with("help"))
-    {
-        assert!(
-            pair.succeeded.contains(command.name)
-                || matches!(command.name, "dump" | "restore" | "delifeq" | "invalidate")
-                || command.name.starts_with("fill."),
-            "{} never succeeded",
-            command.name
-        );
+
+    // A few commands, such as `SWAPDB`, seldom get valid arguments, so a short run can miss them.
+    let is_compared = |name: &str| {
+        !name.starts_with("object")
+            && !name.ends_with("help")
+            && !name.starts_with("fill.")
+            && !matches!(name, "dump" | "restore" | "delifeq" | "invalidate")
+    };
+    for command in Command::rows().filter(|row| row.is_data() && is_compared(row.name)) {
+        while !pair.succeeded.contains(command.name) {
+            let seed = further_seeds.next().unwrap_or_else(|| panic!("{} never succeeded", command.name));
+            pair.run(seed).unwrap_or_else(|failure| panic!("{failure}"));
+        }
     }
 }
 

@@ -230,7 +230,7 @@ impl Zab {
     /// Begins to adopt the history of `source`.
     fn pull(&mut self, source: NodeId, summary: &HistorySummary, out: &mut Effects<ZabMsg>) {
         tracing::debug!(peer = %source, last = ?summary.last, "copying the newest history before leading");
-        // This is only a lower bound, because the summary omits the epochs below its commit. So nothing is truncated yet.
+        // The summary omits the epochs below its commit, so this is only a lower bound. Later entries stay.
         let common = last_common(&self.log, self.known_common(summary), &summary.runs);
         if let Some(lead) = self.lead.as_mut() {
             lead.phase = Phase::Pulling(Pulling {

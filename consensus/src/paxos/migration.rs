@@ -107,7 +107,7 @@ impl Paxos {
 
     /// Asks a peer for the decided entries after those decided here.
     pub(super) fn request_missing(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
-        let after = self.log.position_at(self.decided).unwrap_or(self.log.base());
+        let after = self.decided_position();
         self.send(to, Channel::Log, PaxosMsg::Missing { after }, IoSeq::NONE, out);
     }
 

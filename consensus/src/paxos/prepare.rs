@@ -241,7 +241,7 @@ impl Paxos {
         match best.map(|(node, promised)| (*node, *promised)) {
             Some((node, best)) if rank(&best) > rank(&own) => {
                 // Both logs agree up to the decided index, so the copy starts there.
-                let decided = self.log.position_at(self.decided).unwrap_or(self.log.base());
+                let decided = self.decided_position();
                 if let Some(prepare) = self.prepare.as_mut() {
                     prepare.source = Some((node, decided));
                 }
@@ -251,11 +251,19 @@ impl Paxos {
         }
     }
 
+    pub(super) fn decided_position(&self) -> Position {
+        self.log.position_at(self.decided).unwrap_or(self.log.base())
+    }
+
     /// Requests the next batch of the log that is being adopted.
     fn pull(&mut self, kind: PullKind, out: &mut Effects<PaxosMsg>) {
+        let decided = self.decided_position();
         if let Some(prepare) = &mut self.prepare
-            && let Some((node, after)) = prepare.source
+            && let Some((node, copied)) = prepare.source
         {
+            // A declined snapshot has shown that more of this log is decided. The source has compacted that part.
+            let after = copied.max(decided);
+            prepare.source = Some((node, after));
             prepare.request = kind;
             let msg = PaxosMsg::Pull { ballot: self.promised, after, kind };
             self.send(node, Channel::Log, msg, self.after_hard_state(), out);

@@ -99,3 +99,29 @@ fn a_removed_replica_stops_fetching_snapshots() {
     let before = write_for_five_seconds();
     assert_eq!(write_for_five_seconds(), before);
 }
+
+/// Only C reaches a quorum, so no other candidate can take over.
+#[test]
+fn a_candidate_that_declines_a_snapshot_copies_the_log_after_it() {
+    let mut pump = Pump::with(5, |cfg| cfg.keep_bytes = 0);
+    pump.pass(Nanos::from_millis(400));
+    lead(&mut pump, E);
+    pump.put(E, 0, 1);
+    pump.finish_all_io(E);
+    pump.settle_only(|flying| flying.to == C);
+    pump.isolate(C);
+    pump.pass(Nanos::from_millis(300));
+    [A, B, D].into_iter().for_each(|id| pump.checkpoint(id));
+    pump.isolate(D);
+    pump.isolate(B);
+    pump.put(E, 0, 2);
+    pump.settle();
+    let [lagging, source] = [C, A].map(|id| pump.view(id));
+    assert!(lagging.commit < source.base.index && lagging.last == source.base && source.last > source.base);
+
+    pump.crash(E, 0);
+    pump.cut.retain(|(from, to)| *from != C && *to != C);
+    pump.isolate(D);
+    pump.pass(Nanos::from_secs(10));
+    assert_eq!(pump.leader(), Some(C));
+}

@@ -38,6 +38,16 @@ fn delete_state<S: Subject>(pump: &mut Pump<S>, id: NodeId) {
     node.durable_machine = Registers::default();
 }
 
+/// Runs the timers of `sender` for 10 s and delivers every frame except those of its snapshot.
+fn hold_back_the_snapshot<S: Subject>(pump: &mut Pump<S>, sender: NodeId, each_tick: impl Fn(&mut Pump<S>)) {
+    for _ in 0..100 {
+        pump.now = pump.now.after(Nanos::from_millis(100));
+        pump.step(sender, triune_consensus::Input::Timeout);
+        each_tick(pump);
+        pump.settle_until(|frame| frame.channel == Channel::Bulk);
+    }
+}
+
 fn assert_has_all_writes<S: Subject>(pump: &Pump<S>, id: NodeId) {
     assert_eq!(pump.nodes[&id].machine.values[0], WRITES - 1, "{}", pump.nodes[&id].up().summary());
 }
@@ -55,11 +65,7 @@ fn its_log_brings_a_lagging_replica_up_to_date<S: Subject>() {
 fn its_log_is_enough_if_its_commit_index_is_ahead<S: Subject>() {
     let (mut pump, [corrupt, intact, lagging]) = lose_state::<S>(3);
     pump.restart(intact);
-    for _ in 0..100 {
-        pump.now = pump.now.after(Nanos::from_millis(100));
-        pump.step(intact, triune_consensus::Input::Timeout);
-        pump.settle_until(|frame| frame.channel == Channel::Bulk);
-    }
+    hold_back_the_snapshot(&mut pump, intact, |_| {});
     pump.crash(intact, 0);
     pump.net.clear();
     pump.restart(lagging);
@@ -86,12 +92,9 @@ fn the_group_waits_if_only_an_absent_replica_has_the_writes<S: Subject>() {
 fn it_acknowledges_during_the_transfer_and_keeps_those_entries<S: Subject>() {
     let (mut pump, [corrupt, intact, _]) = lose_state::<S>(3);
     pump.restart(intact);
-    for _ in 0..100 {
-        pump.now = pump.now.after(Nanos::from_millis(100));
-        pump.step(intact, triune_consensus::Input::Timeout);
+    hold_back_the_snapshot(&mut pump, intact, |pump| {
         pump.put(intact, 0, pump.now.0);
-        pump.settle_until(|frame| frame.channel == Channel::Bulk);
-    }
+    });
     let before = pump.view(corrupt);
     assert_eq!(pump.nodes[&intact].machine.values[0], pump.now.0);
     assert!(before.applied < before.base.index);

@@ -279,7 +279,8 @@ pub enum SnapshotOp {
     },
     /// Read a chunk of the snapshot at `position`; the result is [`SnapshotEvent::Chunk`].
     ///
-    /// After a chunk below `len_max`, the sender waits until the receiver has said which offset it needs next.
+    /// After a chunk below `len_max`, the sender waits until the receiver has said which offset it needs next. A read
+    /// that takes longer than the minimum election timeout counts as lost, and is repeated.
     Read {
         /// Identifies the response.
         req: FetchId,

@@ -350,7 +350,7 @@ impl Zab {
     /// Sends a loss probe if the peer's acknowledgements are overdue: a message without entries that continues its
     /// stream. The peer acknowledges it, or finds a gap and synchronizes again.
     fn probe_if_stalled(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
-        let timeout = self.sync_timeout().max(Nanos(self.cfg.heartbeat.0 * 2));
+        let timeout = self.sync_timeout();
         let Some(lead) = self.lead.as_mut() else { return };
         let epoch = lead.epoch;
         let Some(peer) = lead.peers.get_mut(&node) else { return };

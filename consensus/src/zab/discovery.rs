@@ -477,12 +477,25 @@ impl Zab {
     ) {
         let has_promised =
             self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
-        if !has_promised || (kind == PullKind::Probe && self.serving.is_some()) {
+        if !has_promised {
+            return;
+        }
+        self.serve_pull(from, after, kind, out);
+        // `check_sync` would repeat the promise, and discard the read or the upload. Without either it must still do so,
+        // because the prospective leader may have missed the latest ACK-E.
+        if self.serving.is_some() || self.upload.is_some() {
+            self.record_sync_progress();
+        }
+    }
+
+    /// Responds from the cache, or starts a read or an upload.
+    fn serve_pull(&mut self, to: NodeId, after: Position, kind: PullKind, out: &mut Effects<ZabMsg>) {
+        if kind == PullKind::Probe && self.serving.is_some() {
             return;
         }
         if after.index < self.log.base().index && !self.apply.has_lost_state() {
             // The entries were compacted away, so the prospective leader gets a snapshot first.
-            self.start_upload(from, out);
+            self.start_upload(to, after.index, out);
             return;
         }
 
@@ -497,7 +510,7 @@ impl Zab {
         let last = self.log.last().index;
         let mut entries = out.spare_entries();
         if kind == PullKind::Probe || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
-            self.send(from, Channel::Log, ZabMsg::History { epoch, prev: after, entries }, IoSeq::NONE, out);
+            self.send_history(to, after, entries, out);
             return;
         }
 
@@ -524,10 +537,14 @@ impl Zab {
         if let Some(entries) = entries.take()
             && self.log.matches(after)
             && self.log.confirms(after.index.next(), &entries)
-            && let Some(Following { leader, epoch, stage: Stage::Promised, .. }) = self.follow
+            && let Some(Following { leader, stage: Stage::Promised, .. }) = self.follow
         {
-            self.send(leader, Channel::Log, ZabMsg::History { epoch, prev: after, entries }, IoSeq::NONE, out);
+            self.send_history(leader, after, entries, out);
         }
         true
+    }
+
+    pub(super) fn send_history(&self, to: NodeId, prev: Position, entries: Vec<Entry>, out: &mut Effects<ZabMsg>) {
+        self.send(to, Channel::Log, ZabMsg::History { epoch: self.accepted, prev, entries }, IoSeq::NONE, out);
     }
 }

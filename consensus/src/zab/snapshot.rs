@@ -63,13 +63,26 @@ impl SnapshotUpload {
 
 // The sender: a leader, or a follower that updates its prospective leader.
 impl Zab {
-    /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has compacted.
-    pub(super) fn start_upload(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
+    /// Sends a snapshot to the prospective leader, because the entries after `after` are compacted.
+    pub(super) fn start_upload(&mut self, to: NodeId, after: Index, out: &mut Effects<ZabMsg>) {
         if self.upload.as_ref().is_none_or(|upload| upload.to != to) {
             self.drop_upload(out);
-            let mut progress = Progress::new(self.log.last().index, self.now);
-            progress.snapshot();
+            let progress = Progress::new(self.log.last().index, self.now);
             self.upload = Some(Box::new(SnapshotUpload { to, progress, snapshots: Snapshots::default() }));
+        }
+        if let Some(upload) = self.upload.as_deref_mut() {
+            upload.progress.need_snapshot(after);
+        }
+    }
+
+    /// Ends an upload whose snapshot cannot be taken, and tells the prospective leader where this log starts. It
+    /// continues from there, or abandons its campaign.
+    ///
+    /// It accepts an empty batch only in response to a probe, so it usually takes a second upload to fail.
+    fn abort_upload(&mut self, out: &mut Effects<ZabMsg>) {
+        if let Some(to) = self.upload.as_ref().map(|upload| upload.to) {
+            self.drop_upload(out);
+            self.send_history(to, self.log.base(), Vec::new(), out);
         }
     }
 
@@ -125,6 +138,9 @@ impl Zab {
     }
 
     fn on_taken(&mut self, meta: Option<SnapshotMeta>, out: &mut Effects<ZabMsg>) {
+        if meta.is_none() {
+            self.abort_upload(out);
+        }
         let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
         let sender = self.lead.as_deref_mut().map(|lead| &mut lead.snapshots);

@@ -88,6 +88,7 @@ impl Zab {
         lead.since = self.now;
         self.current = self.accepted;
         self.batch.hard_state_changed = true;
+        self.receiver.drop_partial(out);
         self.track_members();
         let waiting: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.epoch_acks.keys().copied()).collect();
         for node in waiting {
@@ -384,9 +385,10 @@ impl Zab {
         self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }
 
-    /// How long a synchronization may stall before either side suspects a loss.
-    pub(super) const fn sync_timeout(&self) -> Nanos {
-        Nanos(self.cfg.election_min.0 / 2)
+    /// How long a synchronization may stall before either side suspects a loss. It exceeds the two heartbeats
+    /// between the probes of a pull.
+    pub(super) fn sync_timeout(&self) -> Nanos {
+        Nanos((self.cfg.election_min.0 / 2).max(self.cfg.heartbeat.0 * 3))
     }
 }
 

@@ -125,7 +125,7 @@ pub enum ZabMsg {
     /// A batch of the best history.
     History {
         epoch: Epoch,
-        /// The position before the first entry: the requested one, or the base of a sender that has lost its state.
+        /// The position before the first entry: the requested one, or the base of a sender that has no snapshot.
         prev: Position,
         /// Contiguous entries after `prev`. The response to a probe has none.
         entries: Vec<Entry>,

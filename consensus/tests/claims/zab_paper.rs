@@ -1011,16 +1011,29 @@ fn constrained_the_one_that_reaches_a_quorum_pulls_a_snapshot_where_the_rest_is_
     assert_eq!(leader, C);
 }
 
-#[test]
-fn a_candidate_that_cannot_store_the_snapshot_lets_another_win() {
-    let mut pump = Pump::with(3, |cfg| cfg.keep_bytes = 0);
+/// A leads. C has missed a write, which `holder` has compacted away.
+fn lagging_behind_the_snapshot_of(holder: NodeId) -> Pump {
+    lagging_with(holder, |_| {})
+}
+
+fn lagging_with(holder: NodeId, tune: impl Fn(&mut Config)) -> Pump {
+    let mut pump = Pump::with(3, |cfg| {
+        cfg.keep_bytes = 0;
+        tune(cfg);
+    });
     pump.elect_this(1);
     pump.isolate(C);
     pump.put(A, 0, 1);
     pump.settle();
-    pump.checkpoint(B);
+    pump.checkpoint(holder);
     pump.settle();
     pump.cut.clear();
+    pump
+}
+
+#[test]
+fn a_candidate_that_cannot_store_the_snapshot_lets_another_win() {
+    let mut pump = lagging_behind_the_snapshot_of(B);
     pump.isolate(A);
     pump.campaign(3);
     pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Chunk { .. }));
@@ -1031,6 +1044,113 @@ fn a_candidate_that_cannot_store_the_snapshot_lets_another_win() {
     pump.step(C, Input::Snapshot(SnapshotEvent::Failed { position }));
     pump.pass(T);
     assert_eq!(pump.view(C).leader, Some(B));
+}
+
+/// Lets C campaign without A. B's state machine needs 2 s to take a snapshot, or to read a batch of the log.
+fn assert_wins_with_a_slow_source(mut pump: Pump) {
+    pump.isolate(A);
+    pump.busy.insert(B);
+    pump.campaign(3);
+    pump.settle();
+    for _ in 0..10 {
+        let Some(response) = pump.nodes.get_mut(&B).unwrap().local.pop_front() else { break };
+        if matches!(response, Input::Snapshot(SnapshotEvent::Taken(_)) | Input::Entries { .. }) {
+            pump.pass(T);
+        }
+        pump.step(B, response);
+        pump.settle();
+    }
+    assert_eq!(pump.leader(), Some(C));
+}
+
+#[test]
+fn a_candidate_waits_for_a_snapshot_that_is_slow_to_take() {
+    for election_min in [300, 700, 1_000].map(Nanos::from_millis) {
+        assert_wins_with_a_slow_source(lagging_with(B, |cfg| cfg.election_min = election_min));
+    }
+}
+
+#[test]
+fn a_candidate_waits_for_entries_that_are_slow_to_read() {
+    let mut pump = lagging_behind_the_snapshot_of(A);
+    // A restart empties the cache.
+    pump.crash(B, 0);
+    pump.restart(B);
+    assert_wins_with_a_slow_source(pump);
+}
+
+#[test]
+fn a_candidate_gets_a_second_snapshot_if_the_log_after_the_first_is_compacted() {
+    let mut pump = lagging_behind_the_snapshot_of(B);
+    pump.isolate(C);
+    pump.put(A, 0, 2);
+    pump.settle();
+    // B applies the second write again, but only after it has taken the snapshot.
+    pump.crash(B, 0);
+    pump.restart(B);
+    pump.busy.insert(B);
+    pump.pass(Nanos::from_millis(500));
+    pump.cut.clear();
+    pump.isolate(A);
+    pump.campaign(3);
+    pump.settle();
+
+    pump.busy.clear();
+    pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Chunk { .. }));
+    pump.checkpoint(B);
+    pump.nodes.get_mut(&B).unwrap().force_compact();
+    pump.finish_all_io(B);
+    let sent = in_flight(&pump, B, C, |msg| match msg {
+        ZabMsg::Chunk { position, .. } => Some(position.index),
+        _ => None,
+    });
+    assert_eq!((sent, pump.view(B).base.index), (vec![Index(1)], Index(2)));
+
+    pump.settle();
+    pump.pass(T);
+    assert_eq!(pump.leader(), Some(C));
+}
+
+#[test]
+fn a_follower_that_cannot_take_a_snapshot_lets_another_win() {
+    let mut pump = lagging_behind_the_snapshot_of(B);
+    pump.isolate(A);
+    pump.busy.insert(B);
+    pump.campaign(3);
+    pump.settle();
+    assert!(pump.role(C) == Role::Candidate && !pump.nodes[&B].local.is_empty(), "C pulls a snapshot");
+
+    // Only the link between A and C stays down, so C has no other source.
+    pump.cut = BTreeSet::from([(A, C), (C, A)]);
+    for _ in 0..200 {
+        pump.pass(Nanos::from_millis(100));
+        while let Some(mut response) = pump.nodes.get_mut(&B).unwrap().local.pop_front() {
+            if let Input::Snapshot(SnapshotEvent::Taken(meta)) = &mut response {
+                *meta = None;
+            }
+            pump.step(B, response);
+        }
+        pump.settle();
+    }
+    pump.put(pump.leader().expect("a leader"), 0, 2);
+    pump.settle();
+    assert_eq!(applied_values(&pump, A), [1, 2]);
+}
+
+#[test]
+fn a_new_leader_drops_the_snapshot_that_it_was_receiving() {
+    let mut pump = lagging_behind_the_snapshot_of(A);
+    for _ in 0..10 {
+        pump.now = pump.now.after(Nanos::from_millis(100));
+        pump.step(A, Input::Timeout);
+        pump.settle_until(|flying| matches!(flying.msg, ZabMsg::Chunk { .. }));
+    }
+    assert!(pump.view(C).detail.receiving_snapshot);
+
+    pump.net.clear();
+    pump.isolate(A);
+    pump.elect_this(3);
+    assert!(!pump.view(C).detail.receiving_snapshot);
 }
 
 #[test]

@@ -30,6 +30,8 @@ pub struct Pump<S: Subject> {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// Members whose disk does not finish.
     pub slow: BTreeSet<NodeId>,
+    /// Members whose state machine does not respond. The responses wait in `Node::local`.
+    pub busy: BTreeSet<NodeId>,
     next_id: u64,
 }
 
@@ -46,6 +48,7 @@ impl<S: Subject> Pump<S> {
             notifications: Vec::new(),
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
+            busy: BTreeSet::new(),
             next_id: 0,
         };
         for id in 1..=size {
@@ -83,7 +86,9 @@ impl<S: Subject> Pump<S> {
             self.step(id, Input::Persisted(seq));
             return true;
         }
-        if let Some(input) = self.nodes.get_mut(&id).unwrap().local.pop_front() {
+        if !self.busy.contains(&id)
+            && let Some(input) = self.nodes.get_mut(&id).unwrap().local.pop_front()
+        {
             self.step(id, input);
             return true;
         }

@@ -96,8 +96,8 @@ pub(super) struct Jobs {
 
 impl Jobs {
     /// Queues a job without blocking. If too many wait, it drops chunks of snapshots and the stores' own work, which
-    /// are retried like a lost message. The member has only one job of any other kind outstanding, so that is never
-    /// dropped.
+    /// are retried like a lost message. A snapshot's last chunk is kept, because only a later write reveals a gap. The
+    /// member has only one job of any other kind outstanding, so that is never dropped.
     pub(super) fn push(&self, job: Job) {
         if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
             let _ended = self.snapshot_jobs.send((group, snapshot_sender::Job::Use(op)));
@@ -106,8 +106,10 @@ impl Jobs {
         if matches!(job, Job::Files(FileJob::Run(_))) && self.waiting.load(Ordering::Relaxed) >= WORK_JOBS_MAX {
             return tracing::debug!("store thread is behind, dropping a store's background job");
         }
-        let is_chunk = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
-        if is_chunk && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
+        if let Job::Snapshot { op: SnapshotOp::Write { meta, offset, data }, .. } = &job
+            && offset + (data.len() as u64) < meta.bytes
+            && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX
+        {
             return tracing::warn!("store thread is behind, dropping a snapshot chunk");
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);

@@ -177,3 +177,25 @@ fn only_a_small_flush_that_deletes_gets_the_spare_of_a_full_disk() {
     memory.set_capacity(Some(memory.used()));
     assert!(files.commit(&flush(vec![chunk(2, 10_000)])).unwrap_err().is_full());
 }
+
+#[test]
+fn a_full_queue_keeps_the_last_chunk_of_a_snapshot_which_reveals_the_gap() {
+    let (leader, _) = stores(3, 1_000);
+    let (mut sender, meta) = take(&leader);
+    let bytes = Bytes::from(read_all(&mut sender, &meta).unwrap());
+    let (jobs, inbox) = channel();
+    let jobs = Jobs { jobs, snapshot_jobs: channel().0, waiting: Arc::new(AtomicUsize::new(JOBS_MAX - 1)) };
+    for range in [0..100, 100..200, 200..bytes.len()] {
+        let op = SnapshotOp::Write { meta: meta.clone(), offset: range.start as u64, data: bytes.slice(range) };
+        jobs.push(Job::Snapshot { group: FIRST_GROUP, op });
+    }
+
+    let (follower, _) = stores(0, 0);
+    let mut receiver = SnapshotReceiver::default();
+    let write = |job| {
+        let Job::Snapshot { group, op: SnapshotOp::Write { meta, offset, data } } = job else { panic!("not a chunk") };
+        receiver.write(&follower, group, meta, offset, &data)
+    };
+    let events: Vec<_> = inbox.try_iter().filter_map(write).collect();
+    assert!(matches!(events[..], [SnapshotEvent::Written { upto: 100, .. }, SnapshotEvent::Failed { .. }]));
+}

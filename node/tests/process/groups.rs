@@ -19,13 +19,16 @@ use crate::harness::{Cluster, MEMBERS, Server, until_async};
 pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: bool) -> Result<(), Violation> {
     let alone = Groups::start(1).await;
     let one = alone.idle_resources().await;
+    let baseline = if full { Some(alone.check_idle_rates().await) } else { None };
     drop(alone);
 
     let mut groups = Groups::start(GROUPS).await;
     groups.probe_all(&[0, 1, 2]).await;
     let many = groups.idle_resources().await;
-    if full {
-        groups.check_idle_rates().await;
+    if let Some(baseline) = baseline {
+        let ratio = groups.check_idle_rates().await / baseline;
+        eprintln!("{GROUPS} idle groups take {ratio:.2} times the CPU time of one");
+        assert!(ratio <= CPU_RATIO_MAX, "idle groups take too much CPU time");
     }
     for (at, (one, many)) in one.iter().zip(&many).enumerate() {
         eprintln!("m{at} idle: one group {one:?}, {GROUPS} groups {many:?}");
@@ -207,7 +210,8 @@ impl Groups {
         (0..MEMBERS).map(|at| resources(self.cluster.pid(at))).collect()
     }
 
-    async fn check_idle_rates(&self) {
+    /// Checks each member's syncs and frames. Returns the share of one core that all members use together.
+    async fn check_idle_rates(&self) -> f64 {
         // The last commands are still flushed and compacted out of the log after their groups quiesce.
         tokio::time::sleep(2 * REST).await;
         let mut before = Vec::new();
@@ -215,6 +219,7 @@ impl Groups {
             before.push((self.stats(at).await, cpu_ticks(self.cluster.pid(at)), Instant::now()));
         }
         tokio::time::sleep(REST).await;
+        let mut cpu_total = 0.0;
         for (at, (was, ticks, began)) in before.into_iter().enumerate() {
             let pid = self.cluster.pid(at);
             let spent = (cpu_ticks(pid) - ticks) as f64 / TICKS_PER_S;
@@ -225,10 +230,11 @@ impl Groups {
             let led = self.led_by(at, at).await.len() as u64;
             eprintln!("m{at} idle for {REST:?}: {cpu:.3} cores, {syncs} syncs, {frames} frames, leads {led} groups");
             assert_eq!(syncs, 0, "m{at} syncs while it is idle");
-            assert!(cpu <= CPU_MAX, "m{at} uses {cpu:.3} cores while it is idle");
             let frames_max = MEMBER_FRAMES_MAX + led * GOSSIP_FRAMES_MAX;
             assert!(frames <= frames_max, "m{at} sends {frames} frames while it is idle, more than {frames_max}");
+            cpu_total += cpu;
         }
+        cpu_total
     }
 
     /// Waits until all replicas of each group have the same state.
@@ -294,8 +300,8 @@ const TRANSIENT_MAX: usize = GROUPS as usize / 8;
 const NOBODY: &str = "0000000000000000";
 /// How long CPU time is counted.
 const REST: Duration = Duration::from_secs(10);
-/// The share of one core that an idle member may use, including group 0.
-const CPU_MAX: f64 = 0.02;
+/// The idle cluster's CPU time, relative to that with only group 0. An absolute bound would depend on the host.
+const CPU_RATIO_MAX: f64 = 2.5;
 /// Each of two peers gets ten heartbeats a second and at most as many reports, such as those of health. The rest is a
 /// margin.
 const MEMBER_FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;

@@ -91,7 +91,7 @@ def running(command, members, port):
                 process = stack.enter_context(Popen(command(number, members, port), stdout=file, stderr=STDOUT))
             stack.callback(process.kill)
             pids.append(process.pid)
-        yield Brokers([f"{HOST}:{port + n}" for n in range(members)], pids, out)
+        yield Brokers([f"{HOST}:{port + n}" for n in range(members)], pids, data)
 
 
 def kafka(number, members, port):
@@ -154,8 +154,8 @@ def warm_clusters(members, contestants, loads):
             # The log then has its full size and reuses its segments, as on any member that has run for a while.
             topics[TRIUNE].produce(LARGE, 1024, 0, "-n800000")
         yield clusters
-    for directory in data.iterdir():
-        shutil.rmtree(directory)
+    shutil.rmtree(data)
+    data.mkdir()
 
 
 def warm_up_kafka(clusters, loads):

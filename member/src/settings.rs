@@ -26,6 +26,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
@@ -244,21 +246,18 @@ pub fn positive_size(text: &str) -> Parsed<u64> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
 }
 
-/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`.
+/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`. A day has 24 hours. Months and years are rejected,
+/// because their length varies.
 pub fn duration(text: &str) -> Parsed<Duration> {
-    const OUT_OF_RANGE: &str = "a duration from 1ms to 36500d";
-    // To humantime `M` is a month, but it is more likely a mistyped minute.
-    if text.contains('M') {
-        return Err("a duration with a lowercase unit, such as 30m or 30d");
+    if text == "0" {
+        return Ok(Duration::ZERO);
     }
-    let duration = match humantime::parse_duration(text) {
-        Ok(duration) => duration,
-        Err(humantime::DurationError::NumberOverflow) => return Err(OUT_OF_RANGE),
-        Err(_) if text.starts_with('-') => return Err(OUT_OF_RANGE),
-        Err(_) => return Err("a duration with a unit, such as 500ms, 30s, 30m, 12h or 7d"),
-    };
-    let is_in_range = duration.is_zero() || (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
-    if is_in_range { Ok(duration) } else { Err(OUT_OF_RANGE) }
+    let parsed = SpanParser::new()
+        .parse_span(text)
+        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
+        .and_then(Duration::try_from);
+    let is_in_range = |time: &Duration| time.is_zero() || (Duration::from_millis(1)..=DURATION_MAX).contains(time);
+    parsed.ok().filter(is_in_range).ok_or(DURATION_EXPECTED)
 }
 
 /// Like [`duration`], but returns `None` for 0.
@@ -276,6 +275,8 @@ pub fn duration_from_1s(text: &str) -> Parsed<Duration> {
     Some(duration(text)?).filter(|duration| duration.as_secs() >= 1).ok_or("a duration of at least 1s")
 }
 
+const DURATION_EXPECTED: &str = "a duration from 1ms to 36500d with a unit, such as 500ms, 30s, 1h30m or 7d";
+
 /// About 100 years, so that a deadline in nanoseconds fits into 64 bits.
 const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);
 
@@ -289,20 +290,23 @@ mod tests {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "1", "d", "5x"] {
-            assert!(duration(text).unwrap_err().starts_with("a duration with a unit"), "{text}");
+            assert_eq!(duration(text), Err(DURATION_EXPECTED), "{text}");
         }
     }
 
     #[test]
-    fn a_capital_m_is_not_a_month() {
-        assert_eq!(duration("1M"), Err("a duration with a lowercase unit, such as 30m or 30d"));
+    fn months_and_years_are_not_units() {
+        for text in ["1M", "1mo", "1y"] {
+            assert_eq!(duration(text), Err(DURATION_EXPECTED), "{text}");
+        }
     }
 
     #[test]
     fn durations_are_bounded() {
         for text in ["-1d", "999us", "36501d", "18446744073709551615d"] {
-            assert_eq!(duration(text), Err("a duration from 1ms to 36500d"), "{text}");
+            assert_eq!(duration(text), Err(DURATION_EXPECTED), "{text}");
         }
+        assert_eq!(duration("36500d"), Ok(DURATION_MAX));
         assert_eq!(positive_duration("0s"), Err("a duration above 0"));
         assert_eq!(duration_from_1s("999ms"), Err("a duration of at least 1s"));
     }

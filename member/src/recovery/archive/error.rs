@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+
+use jiff::Timestamp;
 
 use crate::error::{Fatal, StateError};
 
@@ -67,9 +68,9 @@ pub struct WallTime(pub u64);
 
 impl fmt::Display for WallTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// The end of the year 9999, after which the format has no text.
-        const MS_MAX: u64 = 253_402_300_799_999;
-        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.0.min(MS_MAX))).fmt(f)
+        // The format ends with the year 9999.
+        let time = i64::try_from(self.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        write!(f, "{:.3}", time.unwrap_or(Timestamp::MAX))
     }
 }
 
@@ -77,8 +78,31 @@ impl FromStr for WallTime {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let time = humantime::parse_rfc3339(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let time = time.ok_or("expected a time in UTC such as 2026-12-29T14:03:07Z, as `date -u +%FT%TZ` prints it")?;
-        Ok(Self(time.as_millis() as u64))
+        let ms = text.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
+        ms.map(Self).ok_or("expected a time in UTC such as 2026-12-29T14:03:07Z, as `date -u +%FT%TZ` prints it")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_printed_with_milliseconds_and_parsed_back() {
+        for (ms, text) in [(0, "1970-01-01T00:00:00.000Z"), (1_798_552_987_250, "2026-12-29T14:03:07.250Z")] {
+            assert_eq!(WallTime(ms).to_string(), text);
+            assert_eq!(text.parse(), Ok(WallTime(ms)));
+        }
+        assert!(WallTime(u64::MAX).to_string().starts_with("9999-"));
+    }
+
+    #[test]
+    fn a_time_needs_an_offset_and_begins_in_1970() {
+        for text in ["2026-12-29T14:03:07Z", "2026-12-29T16:03:07+02:00", "2026-12-29T14:03:07.000999Z"] {
+            assert_eq!(text.parse(), Ok(WallTime(1_798_552_987_000)), "{text}");
+        }
+        for text in ["", "2026-12-29", "2026-12-29T14:03:07", "1969-12-31T23:59:59Z"] {
+            assert!(text.parse::<WallTime>().is_err(), "{text}");
+        }
     }
 }

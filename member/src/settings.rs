@@ -246,8 +246,8 @@ pub fn positive_size(text: &str) -> Parsed<u64> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
 }
 
-/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`. A day has 24 hours. Months and years are rejected,
-/// because their length varies.
+/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`. A day has 24 hours. Months and years are
+/// rejected, because their length varies.
 pub fn duration(text: &str) -> Parsed<Duration> {
     if text == "0" {
         return Ok(Duration::ZERO);
@@ -275,7 +275,7 @@ pub fn duration_from_1s(text: &str) -> Parsed<Duration> {
     Some(duration(text)?).filter(|duration| duration.as_secs() >= 1).ok_or("a duration of at least 1s")
 }
 
-const DURATION_EXPECTED: &str = "a duration from 1ms to 36500d with a unit, such as 500ms, 30s, 1h30m or 7d";
+const DURATION_EXPECTED: &str = "a duration from 1ms to 36500d in whole ms, s, m, h or d, such as 500ms or 1h30m";
 
 /// About 100 years, so that a deadline in nanoseconds fits into 64 bits.
 const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);

@@ -13,6 +13,7 @@ use std::{fs, thread};
 
 use clap::{Args, value_parser};
 use indicatif::{ProgressBar, ProgressStyle};
+use jiff::SpanRelativeTo;
 use jiff::fmt::friendly::SpanParser;
 use tracing::Level;
 use triune_sim::{Plan, Summary};
@@ -37,8 +38,8 @@ pub(crate) struct Options {
     /// Number of seeds [default: 1; no limit with --budget; enough to find the bug with --mutant and no --seed]
     #[arg(long, value_name = "N")]
     seeds: Option<NonZeroU64>,
-    /// Start no seed after this time, such as `90s`, `10m` or `48h`
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| SpanParser::new().parse_unsigned_duration(text))]
+    /// Start no seed after this time, such as `90s` or `10m`
+    #[arg(long, value_name = "TIME", value_parser = duration)]
     budget: Option<Duration>,
     /// Number of threads; does not affect the results [default: one for each core]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=THREADS_MAX))]
@@ -95,6 +96,10 @@ impl Options {
             result
         })
     }
+}
+
+fn duration(text: &str) -> Result<Duration, jiff::Error> {
+    SpanParser::new().parse_span(text)?.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into()
 }
 
 /// Prints the log messages of the simulated code while `run` runs. They have no timestamp, so each run prints the same.

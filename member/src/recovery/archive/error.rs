@@ -62,7 +62,8 @@ impl ArchiveError {
     }
 }
 
-/// A Unix time in ms. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`.
+/// A Unix time in ms. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`. Parsing also accepts an
+/// offset, such as `+02:00`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallTime(pub u64);
 

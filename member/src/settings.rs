@@ -275,7 +275,8 @@ pub fn duration_from_1s(text: &str) -> Parsed<Duration> {
     Some(duration(text)?).filter(|duration| duration.as_secs() >= 1).ok_or("a duration of at least 1s")
 }
 
-const DURATION_EXPECTED: &str = "a duration from 1ms to 36500d in whole ms, s, m, h or d, such as 500ms or 1h30m";
+const DURATION_EXPECTED: &str =
+    "a duration from 1ms to 36500d with a unit (whole ms, s, m, h or d), such as 500ms or 1h30m";
 
 /// About 100 years, so that a deadline in nanoseconds fits into 64 bits.
 const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);

@@ -379,7 +379,7 @@ mod tests {
     fn a_timeout_needs_a_unit() {
         parse("triune status --timeout 30s").unwrap();
         let error = parse("triune status --timeout 30").unwrap_err().to_string();
-        assert!(error.contains("expected a duration from 1ms to 36500d in whole ms, s, m, h or d"), "{error}");
+        assert!(error.contains("expected a duration from 1ms to 36500d with a unit"), "{error}");
     }
 
     #[test]

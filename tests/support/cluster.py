@@ -134,10 +134,11 @@ class Cluster:
 
     def stop(self, *names):
         """Kills all of them before it waits, so that none can react to another's crash."""
-        for name in names:
-            self.processes[name].kill()
-        for name in names:
-            self.processes.pop(name).wait()
+        processes = [self.processes.pop(name) for name in names]
+        for process in processes:
+            process.kill()
+        for process in processes:
+            process.wait()
 
     def log(self, name):
         return (self.directory / f"{name}.log").read_text(errors="replace")
@@ -273,7 +274,9 @@ class Cluster:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
             for name, process in list(self.processes.items()):
-                assert not process.poll(), f"{name} exited with {process.returncode}:\n{self.log(name)[-3000:]}"
+                # Another thread may be in `stop`, which removes a process before it kills it.
+                has_failed = process.poll() and self.processes.get(name) is process
+                assert not has_failed, f"{name} exited with {process.returncode}:\n{self.log(name)[-3000:]}"
             if result := condition():
                 return result
             assert time.monotonic() < deadline, f"timed out waiting until {what}"

@@ -19,10 +19,17 @@ fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted(
     producer.create("t");
     let record = kafka::client::produce("t", kafka::client::batch("v"));
 
-    // That is five eighths of the budget. The last of them may be rejected already.
-    for key in 0..80 {
-        redis.call(&format!("SETRANGE {key} {} x", 4 << 20));
+    // The values alone must take five eighths of the budget, or the shortage would end when a flush frees its buffers.
+    // A shortage ends only below 304 MiB, so the last write must start well below that. It is the largest one allowed.
+    let value_bytes = 64 << 20;
+    for key in 0..5 {
+        let command = format!("SETRANGE {key} {} x", value_bytes - 1);
+        let is_admitted = |reply: &String| !reply.starts_with("-OOM");
+        let reply = until("the value is admitted", || Some(redis.call(&command)).filter(is_admitted));
+        assert_eq!(reply, format!(":{value_bytes}"));
     }
+    let allocated_bytes = || runtime().block_on(metric(&endpoint, "triune_memory_allocated_bytes"));
+    until("the values are counted", || allocated_bytes().filter(|bytes| *bytes >= f64::from(5 * value_bytes)));
     until("the member is short of memory", || is_short().then_some(()));
 
     until("the cache is full", || redis.call("SET more 1").starts_with("-OOM").then_some(()));

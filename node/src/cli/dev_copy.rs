@@ -29,7 +29,7 @@ pub(super) struct Options {
     /// Serve a backup read-only, with expiry paused: a file, - for stdin, s3://BUCKET/KEY or an archive URL
     #[arg(long, value_name = "BACKUP")]
     pub(super) from: Option<PathBuf>,
-    /// Recovery target time in an archive, in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
+    /// Recovery target time in an archive, in RFC 3339 format, such as 2026-12-29T14:03:07Z [default: the newest]
     #[arg(long, value_name = "TIME", requires = "from", hide_short_help = true)]
     at: Option<WallTime>,
     /// File with the age private key of an encrypted backup or archive

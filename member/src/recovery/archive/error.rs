@@ -80,7 +80,7 @@ impl FromStr for WallTime {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let ms = text.parse::<Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
-        ms.map(Self).ok_or("expected a time in UTC such as 2026-12-29T14:03:07Z, as `date -u +%FT%TZ` prints it")
+        ms.map(Self).ok_or("expected an RFC 3339 time such as 2026-12-29T14:03:07Z, as `date -u +%FT%TZ` prints it")
     }
 }
 

@@ -28,8 +28,8 @@ pub(crate) struct Options {
     /// Output of `triune backup` or `etcdctl snapshot save` (a file, - for stdin, or s3://BUCKET/KEY), or an archive
     /// URL
     backup: PathBuf,
-    /// Target time of a point-in-time recovery, in UTC, such as 2026-12-29T14:03:07Z. Selects the last restore point up
-    /// to that time [default: the newest]
+    /// Target time of a point-in-time recovery, in RFC 3339 format, such as 2026-12-29T14:03:07Z. Selects the last
+    /// restore point up to that time [default: the newest]
     #[arg(long, value_name = "TIME")]
     at: Option<WallTime>,
     /// Empty data directory for one member of the new cluster

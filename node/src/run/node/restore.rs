@@ -49,7 +49,7 @@ impl Restore {
         Self::of(Source::Archive { url: url.into(), at: None })
     }
 
-    /// Restores an archive to its last restore point up to `time`, which is in UTC, such as `2026-12-29T14:03:07Z`.
+    /// Restores an archive to its last restore point up to `time`, an RFC 3339 time such as `2026-12-29T14:03:07Z`.
     pub fn archive_at(url: &str, time: &str) -> Self {
         Self::of(Source::Archive { url: url.into(), at: Some(time.into()) })
     }

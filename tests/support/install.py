@@ -57,7 +57,7 @@ class InstallError(Exception):
 def gate():
     """Everything that the tests of .ci/run need."""
     programs(*COMMAND_LINE_CLIENTS, "etcd", "redis-server", "faketime", "javac", "mvn")
-    for installer in python, postgres, redis, valkey, etcd, kafka_java_client, book_wheels:
+    for installer in python, mypy, biome, postgres, redis, valkey, etcd, kafka_java_client, book_wheels:
         installer()
 
 
@@ -78,6 +78,16 @@ def tools():
     """cargo-nextest, cargo-deny, cargo-machete, ShellCheck and mdBook."""
     packages = "cargo-nextest=0.9.132 cargo-deny=0.19.0 cargo-machete=0.9.1 shellcheck=0.11.0 mdbook=0.5.2".split()
     return once("tools", lambda prefix: conda(prefix, "mdbook", *packages), packages, stamp="complete") / "bin"
+
+
+def mypy():
+    """The type checker for Python."""
+    return pip("mypy", "mypy==2.5.0")
+
+
+def biome():
+    """The linter for JavaScript."""
+    return conda("biome-2.4.10", "biome", "biome=2.4.10")
 
 
 def macos():

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from operations import released_data
+from operations import killed_members, released_data
 from operations.released_data import NAMES, RELEASES, check_contents, new_cluster, restore, triune, unpack
 from support.cluster import TIMEOUT_SECONDS
 from support.isolation import PRIVATE_NETWORK
@@ -51,6 +51,22 @@ def test_directories_archive_and_backup(release, tmp_path):
     fixture = fixture_of(release, tmp_path)
     check_directories_and_archive(fixture)
     check_backup(fixture, members=5)
+
+
+@pytest.fixture
+def database_url(new_postgres):
+    return killed_members.socket_url(new_postgres(*killed_members.POSTGRES_SETTINGS))
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.gate
+def test_members_that_were_killed_at_different_entries_agree(release, database_url):
+    killed_members.check(release / "killed", database_url)
+
+
+@pytest.mark.long
+def test_killed_members_of_this_build_agree(tmp_path, database_url):
+    killed_members.make(tmp_path / "killed", database_url)
 
 
 @each_release

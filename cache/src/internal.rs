@@ -35,7 +35,9 @@ pub mod store {
 
 /// The cache's part of a transaction over several stores.
 pub mod txn {
-    pub use crate::store::txn::{Compare, Prepare, Scripts, Step, StepResult, Test, Txn, TxnError, TxnId, Watched};
+    pub use crate::store::txn::{
+        Compare, FailedStep, Prepare, Scripts, Step, StepResult, Test, Txn, TxnError, TxnId, Watched,
+    };
 }
 
 /// Returns the service behind a client.

@@ -5,7 +5,6 @@
 //! makes a [`Restart`] unsafe.
 
 use triune_cache::internal::service::Survey;
-use triune_cache::internal::store::limits::MARK_BYTES;
 use triune_listener::tls::Validity;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::memory;
@@ -209,15 +208,6 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     };
     let is_near = |limit, level: Level| level.reaches_percent(80) && !EVICTING_LIMITS.contains(&limit);
     for (limit, level) in usage.iter().filter(|(limit, level)| is_near(*limit, *level) && !is_listed(limit)) {
-        if limit == MARK_BYTES.name && level.reaches_percent(100) {
-            problems.warning(
-                Alert::LimitNear,
-                "The cache may keep stale values: too many keys were invalidated",
-                "The oldest of them are not protected from slow readers. Change fewer rows at a time, or raise \
-                 cache.invalidation_bytes_max with --limit-override.",
-            );
-            continue;
-        }
         let is_size = matches!(limit, QUOTA | memory::SETTING | "cache.maxmemory") || limit.contains("bytes");
         let [used, max] = [level.used, level.max].map(|it| if is_size { size(it) } else { count(it) });
         let advice = format!("{used} of {max} are in use. Reduce usage, or raise the limit.");
@@ -381,6 +371,13 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
             Alert::SourceRejections,
             "has rejected transactions",
             &format!("{advice} Rejected: {}.", count(backlog.rejected)),
+        );
+    }
+    if let Some(reason) = &backlog.durability_risk {
+        add(
+            Alert::SourceStalled,
+            "could lose commits that are already applied",
+            &format!("In that database, {reason}."),
         );
     }
     if let Some(reason) = &backlog.tracking_failure {
@@ -589,14 +586,6 @@ mod tests {
         assert_eq!(restart(365 * DAY_S, 352 * DAY_S), Some(Restart::Safe));
         assert_eq!(restart(365 * DAY_S, 365 * DAY_S + 1), Some(Restart::Unsafe));
         assert_eq!(restart(DAY_S, DAY_S / 2), None);
-    }
-
-    #[test]
-    fn an_overflow_of_invalidated_keys_names_its_consequence() {
-        let mut usage = Usage::default();
-        usage.record(MARK_BYTES.name, 100, 100);
-        let status = Status { has_leader: true, ..Status::default() };
-        assert_eq!(texts(&status, &usage), ["The cache may keep stale values: too many keys were invalidated"]);
     }
 
     #[test]

@@ -13,6 +13,8 @@ pub enum Mutant {
     /// Group 0 forgets a commit when the first of its groups has finished it. A group that still has it prepared then
     /// aborts it.
     DecisionForgottenEarly,
+    /// The cache's part of a transaction commits although one of its commands fails.
+    HalfCommit,
 }
 
 impl Mutant {

@@ -1,6 +1,7 @@
 //! What the other crates of Triune need from the queue. It is no part of the public API, and may change in any version.
 
 pub use crate::bucket::{Block, Bucket};
+pub use crate::client::Checkpoint;
 pub use crate::error::{QueueError, SettingError, TxnError};
 pub use crate::names::check_topic_name;
 pub use crate::queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
@@ -17,7 +18,7 @@ pub use crate::queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
 pub use crate::queue::replication::{Assignment, Replication};
 pub use crate::queue::request_stamp::RequestStamp;
 pub use crate::queue::topics::{NewTopic, TopicChange, TopicDescription};
-pub use crate::queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
+pub use crate::queue::txn::{CommitOffset, Decided, GroupPartition, OffsetCompare, Publish, Published, Step, Txn};
 pub use crate::queue::{Append, Appended, share, tier};
 pub use crate::settings::{BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
 pub use crate::tasks::{BUCKET_FAILS, OBJECT_LOST, corrupt_chunks};

@@ -118,7 +118,7 @@ pub(crate) use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
 pub(crate) use queue::replication::{Assignment, Replication};
 pub(crate) use queue::request_stamp::RequestStamp;
 pub(crate) use queue::topics::{NewTopic, TopicChange, TopicDescription};
-pub(crate) use queue::txn::{CommitOffset, Decided, Publish, Step, Txn};
+pub(crate) use queue::txn::{CommitOffset, Decided, GroupPartition, OffsetCompare, Publish, Step, Txn};
 pub(crate) use queue::{Append, Appended, Queue, QueueStats, share, tier};
 pub(crate) use segments::SegmentStore;
 pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};

@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use server::Mariadb;
 use triune_txn::mariadb::{MIGRATION, MariadbOutbox};
-use triune_txn::source::{Backlog, Call, Error, FailedCall, Outbox, OutboxPosition, Page, Settlement, TxnId, TxnSize};
+use triune_txn::source::{Backlog, Call, Error, Outbox, OutboxPosition, Page, Settlement, TxnId, TxnSize};
 
 fn migrated(options: &[&str]) -> Mariadb {
     let server = Mariadb::start(options);
@@ -45,8 +45,14 @@ async fn read(outbox: &mut MariadbOutbox) -> Page {
     outbox.read(1000, 1 << 20).await.unwrap()
 }
 
+/// Shows a call, without the `ID` that every record must have.
 fn words(call: &Call) -> String {
-    format!("{} {}", call.db, String::from_utf8_lossy(&call.args.join(&b' ')))
+    let mut args = call.args.clone();
+    if args[0] == "MQ.PRODUCE" {
+        let option = Vec::from_iter(args.drain(args.len() - 4..args.len() - 2));
+        assert_eq!((&*option[0], option[1].len()), (&b"ID"[..], 36));
+    }
+    format!("{} {}", call.db, String::from_utf8_lossy(&args.join(&b' ')))
 }
 
 /// Reads and deletes a page. Returns one line for each of its transactions.
@@ -168,7 +174,7 @@ async fn pages_have_limits_and_settling_needs_the_current_mark() {
     assert_eq!(drain(&mut outbox).await, ["0 (invalid JSON)"]);
     assert_eq!(
         outbox.backlog().await.unwrap(),
-        Backlog { transactions: 0, oldest_ms: 0, rejected: 1, tracking_failure: None }
+        Backlog { transactions: 0, oldest_ms: 0, rejected: 1, ..Backlog::default() }
     );
 }
 
@@ -190,14 +196,12 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
     let mut outbox = outbox(&server.url());
     let ids = Vec::from_iter(read(&mut outbox).await.transactions.iter().map(|waiting| waiting.id));
     let settlement = Settlement {
-        applied: vec![ids[1]],
-        rejected: vec![(ids[0], "no right".into())],
-        failed: vec![FailedCall { id: ids[1], number: 1, reason: "WRONGTYPE".into() }],
+        rejected: vec![(ids[0], "no right".into()), (ids[1], "WRONGTYPE".into())],
         ..Settlement::default()
     };
     assert!(outbox.settle(&OutboxPosition::default(), &position(1), &settlement).await.unwrap());
-    let reasons = server.sql("SELECT reason, failed FROM triune.rejected ORDER BY seq");
-    assert_eq!(reasons, "no right\tNULL\ncommand 1: WRONGTYPE\t[1]");
+    // Version 3 of the schema has recorded calls that were applied in part.
+    server.sql("UPDATE triune.rejected SET failed = '[1]' WHERE reason = 'WRONGTYPE'");
 
     assert_eq!(outbox.retry().await.unwrap(), 2);
     let page = read(&mut outbox).await;
@@ -211,6 +215,31 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
     assert_eq!(outbox.retry().await.unwrap(), 2);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL refused", r#"0 LPUSH n {"a":1}"#]);
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL later"]);
+}
+
+#[tokio::test]
+async fn a_page_waits_for_a_semi_synchronous_replica_until_that_replication_lapses() {
+    let server = migrated(&["--log-bin", "--server-id=1", "--sync-binlog=1"]);
+    let mut outbox = outbox(&server.url());
+    server.sql(&call("visible"));
+    assert_eq!(outbox.backlog().await.unwrap().durability_risk, None);
+
+    server.sql("SET GLOBAL rpl_semi_sync_master_timeout = 2000, GLOBAL rpl_semi_sync_master_enabled = 1");
+    assert_eq!(read(&mut outbox).await.transactions.len(), 1);
+    // Only the read can have waited for the missing replica.
+    assert_eq!(server.sql("SELECT triune.server_status('RPL_SEMI_SYNC_MASTER_NO_TIMES')"), "1");
+    assert!(outbox.backlog().await.unwrap().durability_risk.unwrap().contains("has lapsed"));
+}
+
+#[tokio::test]
+async fn a_replica_that_is_not_read_only_is_refused() {
+    let primary = Mariadb::start(&["--log-bin", "--server-id=1"]);
+    let replica = migrated(&["--server-id=2"]);
+    let source = format!("MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, MASTER_USER = 'root'", primary.port);
+    replica.sql(&format!("CHANGE MASTER TO {source}; START SLAVE"));
+    replica.wait_until("SELECT triune.server_status('SLAVES_RUNNING')");
+    let error = outbox(&replica.url()).read(1, 1).await.unwrap_err().to_string();
+    assert!(error.contains("replicates from another"), "{error}");
 }
 
 #[tokio::test]
@@ -270,7 +299,7 @@ async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
 async fn a_database_of_another_version_is_rejected() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    for (version, advice) in [(2, "an earlier build"), (4, "a later version")] {
+    for (version, advice) in [(2, "an earlier build"), (5, "a later version")] {
         server.sql(&format!("CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC RETURN {version}"));
         assert!(server.try_sql(MIGRATION).unwrap_err().contains(advice));
         assert!(

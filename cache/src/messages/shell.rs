@@ -224,6 +224,8 @@ pub enum DurableResult {
     /// The response to `Write` and the reads of a batch. With [`End::TryAgain`](crate::End::TryAgain) also to
     /// `Versions`.
     Replies(Replies),
+    /// The response to a [`CommitRequest`] that has committed before, with the replies of that commit.
+    Repeated(Replies),
     /// The response to `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),
     /// The response to `AcquireLoan`.
@@ -266,6 +268,8 @@ pub struct CommitRequest {
     pub commands: Vec<(u8, Vec<Bytes>)>,
     /// The value for [`Txn::allow_scripts`](crate::store::txn::Txn::allow_scripts). `None` if no command is a script.
     pub scripts: Option<Box<Scripts>>,
+    /// Whether the commands are those of a plain `MULTI`, whose keys are in several groups. Errors are then only replies.
+    pub is_plain: bool,
 }
 
 /// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.

@@ -4,6 +4,7 @@
 //! group. So each becomes a [`TxnCall`], and a call again at the leader. The response takes the way back as a
 //! [`TxnResult`].
 
+use bytes::Bytes;
 use prost::{Message, Oneof};
 use triune_member::api::{AuthError, Call, Reply, RequestError};
 use triune_member::store::Ops;
@@ -150,20 +151,28 @@ struct WireVote {
     success_veto: Option<WireError>,
     #[prost(message, optional, tag = "4")]
     failure_veto: Option<WireError>,
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    results: Option<Bytes>,
 }
 
 impl From<Vote> for WireVote {
-    fn from(Vote { serial, compares_hold, vetoes }: Vote) -> Self {
+    fn from(Vote { serial, compares_hold, vetoes, results }: Vote) -> Self {
         let veto = |branch| vetoes.iter().find(|(vetoed, _)| *vetoed == branch).map(|(_, error)| error.clone().into());
-        Self { serial, compares_hold, success_veto: veto(Branch::Success), failure_veto: veto(Branch::Failure) }
+        Self {
+            serial,
+            compares_hold,
+            success_veto: veto(Branch::Success),
+            failure_veto: veto(Branch::Failure),
+            results,
+        }
     }
 }
 
 impl From<WireVote> for Vote {
-    fn from(WireVote { serial, compares_hold, success_veto, failure_veto }: WireVote) -> Self {
+    fn from(WireVote { serial, compares_hold, success_veto, failure_veto, results }: WireVote) -> Self {
         let vetoes = [(Branch::Success, success_veto), (Branch::Failure, failure_veto)];
         let vetoes = vetoes.into_iter().filter_map(|(branch, error)| Some((branch, error?.into()))).collect();
-        Self { serial, compares_hold, vetoes }
+        Self { serial, compares_hold, vetoes, results }
     }
 }
 
@@ -272,7 +281,7 @@ mod tests {
         let vetoes = vec![(Branch::Failure, RequestError::Exhausted("full".into()))];
         let steps = Reply::of(CacheReply::Txn(Vec::new()));
         let replies = [
-            Reply::of(CacheReply::Vote(Vote { serial: 3, compares_hold: true, vetoes })),
+            Reply::of(CacheReply::Vote(Vote { serial: 3, compares_hold: true, vetoes, results: Some(Bytes::new()) })),
             Reply::of(CacheReply::Done),
             steps.clone(),
             Reply::Commit { succeeded: false, replies: vec![steps] },

@@ -193,6 +193,8 @@ pub(crate) enum Status {
     TryAgain = 8,
     /// Nothing ran, because writes are paused and a script may write.
     Paused = 43,
+    /// Nothing ran, because the transaction has committed before. The replies are those of that commit.
+    Repeated = 44,
 }
 
 /// The value that `CONFIG SET` has given to a parameter.

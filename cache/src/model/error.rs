@@ -16,6 +16,9 @@ pub struct Error(Cow<'static, [u8]>);
 impl Error {
     /// The keyspace is above its limit and nothing can be evicted.
     pub(crate) const OOM: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
+    pub(crate) const MARKS_FULL: Self = Self::new(
+        "TRYAGAIN too many keys were invalidated recently; retry in a few seconds, or raise cache.invalidation_bytes_max",
+    );
     pub(crate) const TOO_MUCH_WORK: Self = Self::new(
         "LIMIT the request would block the log for too long and was not run; split it, or raise --cache-work-max",
     );

@@ -294,7 +294,11 @@ impl Draft {
         let reply_start = out.buffer.len();
         let work_reserve = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
         keyspace.work_reserve.set(work_reserve);
-        keyspace.execute(call, out);
+        if keyspace.has_marks_for(call.command, call.args) {
+            keyspace.execute(call, out);
+        } else {
+            out.error(Error::MARKS_FULL);
+        }
         let spent = work_reserve - keyspace.work_reserve.replace(u64::MAX);
         let cost = estimate.total().saturating_add(spent);
         // A command that exhausted its work budget has failed, and the script must not see that.

@@ -166,23 +166,34 @@ fn a_script_leaves_no_mark_without_its_commit_and_runs_again_if_it_has_missed_on
     assert_eq!(replicas.apply(&writes).end, End::WatchFailed);
 }
 
-#[test]
-fn an_overflow_drops_the_oldest_mark_and_is_reported_until_that_would_have_expired() {
+/// Invalidates three keys, of which the table has room for two.
+fn overflow(drops_oldest: bool) -> (Replicas, Vec<String>) {
     let mut replicas = Replicas::new();
+    let mut replies = Vec::new();
     for key in ["c", "b", "a"] {
         for replica in [&mut replicas.own, &mut replicas.other] {
-            replica.state.set_mark_limits(MarkLimits { bytes_max: 400, ..MarkLimits::default() });
+            replica.state.set_mark_limits(MarkLimits { bytes_max: 2 * 161, drops_oldest, ..MarkLimits::default() });
         }
-        replicas.run(&format!("INVALIDATE {key}"));
+        replies.push(replicas.run(&format!("INVALIDATE {key}")));
         replicas.stamp.now_ms += 1;
     }
-    assert_eq!(replicas.run("MSET a v b v c v;TTL a;TTL b;TTL c"), "+OK :1 :1 :-1");
-    assert_eq!(replicas.own.state.stats().mark_bytes, 400);
+    (replicas, replies)
+}
+
+#[test]
+fn a_full_table_keeps_its_marks_and_rejects_invalidations_until_one_expires() {
+    let (mut replicas, replies) = overflow(false);
+    assert!(replies[1] == ":0" && replies[2].starts_with("-TRYAGAIN too many keys"), "{replies:?}");
+    assert_eq!(replicas.run("MSET b v c v;TTL b;TTL c"), "+OK :1 :1");
 
     replicas.stamp.now_ms = STAMP.now_ms + 10_000;
     replicas.log(|state, stamp, _| state.expire(stamp, 10));
-    assert_eq!(replicas.own.state.stats().mark_bytes, 2 * 161);
-    assert_eq!(replicas.own.state.stats().dropped_marks, 1);
+    assert_eq!(replicas.run("INVALIDATE a;SET a v;TTL a"), ":0 +OK :1");
+}
+
+#[test]
+fn entries_of_cluster_version_34_drop_the_oldest_mark() {
+    assert_eq!(overflow(true).0.run("MSET a v b v c v;TTL a;TTL b;TTL c"), "+OK :1 :1 :-1");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::internal::partition::SlotMap;
-use triune_cache::internal::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
+use triune_cache::internal::txn::{Compare, FailedStep, Step, StepResult, Test, Txn, TxnError, Watched};
 use triune_cache::internal::{Batch, Budget, End};
 use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::testing::{Durable, Stamp};
@@ -64,7 +64,7 @@ fn a_branch_that_cannot_run_changes_nothing() {
         (Step::get(16, "k".into()), TxnError::NoSuchDatabase),
         (Step::set(8, "a".into(), "1".into(), None), TxnError::OutOfMemory),
     ] {
-        assert_eq!(replica.state.commit(&txn(step), true, STAMP), Err(error));
+        assert_eq!(replica.state.commit(&txn(step), true, STAMP), Err(FailedStep::Rejected(error)));
     }
     replica.run("SETRANGE large 1048576 x");
     let many_reads = Txn::new(vec![], vec![Step::get(8, "large".into()); 32], vec![]);
@@ -170,7 +170,7 @@ fn commands_that_cannot_run_are_rejected_before_any_has_run() {
         (commands("8 DEL k; 8 LCS large large"), TxnError::TooMuchWork),
         (Txn { bytes_max: 1, ..commands("8 DEL k; 8 SADD s x") }, TxnError::OutOfMemory),
     ] {
-        assert_eq!(replica.state.commit(&txn, true, STAMP), Err(error));
+        assert_eq!(replica.state.commit(&txn, true, STAMP), Err(FailedStep::Rejected(error)));
     }
     assert_eq!(replica.run("GET k"), "$1 m");
     assert!(
@@ -209,4 +209,31 @@ fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
         assert_eq!(step.split(&map), Err(if at < 2 { TxnError::StepAcrossGroups } else { TxnError::SpansGroups }));
         assert_eq!(step.split(&map.with_database(7)), Ok(vec![(GroupId(0), step)]));
     }
+}
+
+#[test]
+fn an_atomic_transaction_does_what_a_plain_one_does_or_nothing() {
+    let body = "8 SADD s a b c d; 8 SPOP s 2; 8 RENAME k j; 8 INVALIDATE x; 8 FILL.GET f 1000 0; 8 SMEMBERS s";
+    let [mut atomic, mut plain] = [(); 2].map(|()| Replica::default());
+    for replica in [&mut atomic, &mut plain] {
+        replica.state.commit(&commands("8 SET k text"), true, STAMP).unwrap();
+    }
+
+    let before = atomic.state.digest();
+    for (step, reason) in [
+        ("8 LPUSH j 1", "LPUSH \"j\" failed: WRONGTYPE"),
+        ("8 INCR j", "INCR \"j\" failed: ERR value is not an integer"),
+        ("8 GET s", "GET \"s\" failed: WRONGTYPE"),
+        ("8 RENAME k j", "RENAME \"k\" failed: ERR no such key"),
+    ] {
+        let mut txn = Txn { is_atomic: Some(true), ..commands(body) };
+        txn.success.extend(commands(step).success);
+        let result = atomic.state.commit(&txn, true, STAMP);
+        assert!(matches!(&result, Err(FailedStep::Command(text)) if text.starts_with(reason)), "{result:?}");
+        assert_eq!(atomic.state.digest(), before, "{step}");
+    }
+
+    let results = atomic.state.commit(&Txn { is_atomic: Some(true), ..commands(body) }, true, STAMP).unwrap();
+    assert_eq!(results, plain.state.commit(&commands(body), true, STAMP).unwrap());
+    assert_eq!(atomic.state.digest(), plain.state.digest());
 }

@@ -176,7 +176,8 @@ fn txn_exec_takes_keys_of_any_slots_at_any_member_and_port() {
     let mut cluster = Cluster::new();
     for (member, mode) in [(0, Mode::Standalone), (1, Mode::Standalone), (0, Mode::Cluster), (1, Mode::Cluster)] {
         let conn = cluster.connect_as(member, mode);
-        cluster.check(conn, "TXN.EXEC 3 SET a 1 2 INCR b 3 DEL a b;PING", "*3 +OK :1 :2 +PONG");
+        assert!(!cluster.commit(conn, "TXN.EXEC 3 SET a 1 2 INCR b 2 DEL a", echo).is_plain);
+        cluster.expect(conn, "*3 +SET +INCR +DEL");
     }
 
     let conn = cluster.connect_as(1, Mode::Cluster);
@@ -225,7 +226,7 @@ fn txn_exec_needs_the_permissions_to_each_command_and_key() {
     ] {
         cluster.check(conn, &format!("TXN.EXEC 3 SET a 1 {rest}"), &format!("{ABORTED}NOPERM {reason}"));
     }
-    cluster.check(reader, "TXN.EXEC 2 GET a", "*1 $-1");
+    cluster.commit(reader, "TXN.EXEC 2 GET a", echo);
 
     // Permissions that are lost while the commit is in flight do not turn its reply into an error.
     cluster.send(conn, "TXN.EXEC 2 KV.GET k");
@@ -240,10 +241,10 @@ fn txn_exec_needs_the_permissions_to_each_command_and_key() {
 fn txn_exec_checks_and_ends_the_watches() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
-    let other = cluster.connect(0);
     cluster.check(conn, "WATCH k", "+OK");
-    cluster.check(other, "SET k 1", "+OK");
-    cluster.check(conn, "TXN.EXEC 2 INCR k;TXN.EXEC 2 INCR k", "*-1 *1 :2");
+    assert_eq!(cluster.commit(conn, "TXN.EXEC 2 INCR k", failed_guard).watches.len(), 1);
+    cluster.expect(conn, "*-1");
+    assert_eq!(cluster.commit(conn, "TXN.EXEC 2 INCR k", echo).watches, []);
 }
 
 #[test]
@@ -252,9 +253,11 @@ fn a_pause_of_writes_holds_a_txn_exec_only_if_it_writes() {
     let conn = cluster.connect(0);
     let operator = cluster.connect(0);
     cluster.check(operator, "CLIENT PAUSE 10000 WRITE", "+OK");
-    cluster.check(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 INCR k", "*1 $-1");
+    cluster.commit(conn, "TXN.EXEC 2 GET k", echo);
+    cluster.check(conn, "TXN.EXEC 2 INCR k", "*1 +GET");
+    assert!(cluster.effects.is_empty());
     cluster.check(operator, "CLIENT UNPAUSE", "+OK");
-    cluster.expect(conn, "*1 :1");
+    assert!(matches!(cluster.effects[..], [(_, Effect::Commit(..))]));
 }
 
 #[test]
@@ -263,8 +266,33 @@ fn monitor_shows_the_commands_of_a_txn_exec_but_not_its_arguments() {
     let conn = cluster.connect(0);
     let monitor = cluster.connect(0);
     cluster.check(monitor, "MONITOR", "+OK");
-    cluster.send(conn, "TXN.EXEC 2 GET k;TXN.EXEC 2 AUTH secret");
+    cluster.commit(conn, "TXN.EXEC 2 GET k", echo);
+    cluster.send(conn, "TXN.EXEC 2 AUTH secret");
     cluster.deliver();
     let shown = cluster.output(monitor);
     assert!(shown.contains(r#""GET" "k""#) && !shown.contains("secret"), "{shown}");
+}
+
+#[test]
+fn a_repeat_does_not_publish_again() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    let subscriber = cluster.connect(2);
+    cluster.check(subscriber, "SUBSCRIBE news", "*3 $9 subscribe $4 news :1");
+    cluster.commit(conn, "MULTI;TXN.ONCE id 9;PUBLISH news x;EXEC", |request| match echo(request) {
+        DurableResult::Replies(replies) => DurableResult::Repeated(replies),
+        other => other,
+    });
+    cluster.deliver();
+    cluster.expect(conn, "*2 +TXN.ONCE :0");
+    assert_eq!(cluster.output(subscriber), "");
+}
+
+#[test]
+fn an_invalid_select_aborts_a_transaction_across_stores() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.send(conn, "MULTI;KV.DEL k;SELECT 99;DEL k;EXEC");
+    assert!(cluster.output(conn).contains(&format!("{ABORTED}REJECTED SELECT failed")));
+    assert!(cluster.effects.is_empty());
 }

@@ -28,8 +28,8 @@ use triune_member::format::applied_state::applied_descriptor;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     self as member, Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    FlushPriority, Jump, LocalWork, Notice, Origin, Outcome, Permissions, Persistence, Preconditions, Properties,
-    Resources, Resumable, Revisioned, Rewound, Rng, Setup, StateError, Step, Ticket,
+    FlushPriority, Jump, KeptReplies, LocalWork, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
+    Properties, Resources, Resumable, Revisioned, Rewound, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
@@ -182,6 +182,11 @@ impl Engine for KvStore {
         self.watches.on_write(cx.now);
         let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
         self.write_slice(SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
+    }
+
+    fn encode_reply(reply: &KvReply, bytes_max: usize) -> Option<bytes::Bytes> {
+        let KvReply::Txn(result) = reply else { return None };
+        KeptReplies::encode_within(&participant::KeptTxn::new(result)?, bytes_max)
     }
 
     fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {

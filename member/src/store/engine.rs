@@ -13,7 +13,7 @@ use bytes::Bytes;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::Capabilities;
+use super::{Capabilities, KeptReplies};
 use crate::error::{RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::format::rewind::{Jump, Rewound};
@@ -28,7 +28,8 @@ use crate::version::ClusterVersion;
 /// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
 ///    [`Context::now`], a [`Ticket`] or a local setting.
 /// 2. A rejected operation changes no data.
-/// 3. `execute` rejects nothing. A store that rejects operations does so in [`check`](super::Preconditions::check).
+/// 3. A store rejects operations in [`check`](super::Preconditions::check). `execute` may reject only the first
+///    operation of an entry, because no store has changed before it.
 /// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
 /// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
 ///
@@ -72,6 +73,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         op: Self::Op,
         branch: Branch,
     ) -> Outcome<Self::Reply>;
+    /// Encodes a reply of `execute` for an operation that [keeps replies](Operation::keeps_replies). Returns `None` if
+    /// it cannot be kept, or needs more than `bytes_max`.
+    fn encode_reply(_reply: &Self::Reply, _bytes_max: usize) -> Option<Bytes> {
+        None
+    }
     /// Serves a query, or returns `None` and responds later with [`Context::reply`].
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Reply>;
 
@@ -163,6 +169,11 @@ pub trait Operation: Message {
     /// not count towards [`Host::request_bytes_max`](crate::host::Host::request_bytes_max). Announce the API's limit with
     /// [`Host::reserve_request_bytes`](crate::host::Host::reserve_request_bytes).
     fn own_size_limit(&self) -> Option<usize> {
+        None
+    }
+    /// Where the operation wants the replies to those before it in its entry. Every member fills them in before it
+    /// executes the operation, or leaves `None` if one cannot be kept.
+    fn keeps_replies(&mut self) -> Option<&mut Option<KeptReplies>> {
         None
     }
 }

@@ -10,6 +10,7 @@ use std::fmt;
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::KeptReplies;
 use super::engine::{Engine, Operation, Space, Weight};
 use super::optional::LeaderState;
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
@@ -33,7 +34,7 @@ impl Op {
     }
 
     /// Like [`Self::get`].
-    pub(crate) fn get_mut<O: Operation>(&mut self) -> Option<&mut O> {
+    pub fn get_mut<O: Operation>(&mut self) -> Option<&mut O> {
         (&mut *self.0 as &mut dyn Any).downcast_mut()
     }
 
@@ -60,6 +61,10 @@ impl Op {
 
     pub(crate) fn needs_prepare(&self) -> bool {
         self.0.needs_prepare()
+    }
+
+    pub(crate) fn keeps_replies(&mut self) -> Option<&mut Option<KeptReplies>> {
+        self.0.keeps_replies()
     }
 
     pub(crate) fn encode(self, body: &mut Body) {
@@ -293,6 +298,7 @@ trait AnyOperation: Any + fmt::Debug + Send + Sync {
     fn passes_read_only(&self) -> bool;
     fn own_size_limit(&self) -> Option<usize>;
     fn needs_prepare(&self) -> bool;
+    fn keeps_replies(&mut self) -> Option<&mut Option<KeptReplies>>;
     fn encode(self: Box<Self>, body: &mut Body);
     fn to_op(&self) -> Op;
     fn equals(&self, other: &Op) -> bool;
@@ -325,6 +331,10 @@ impl<O: Operation> AnyOperation for O {
 
     fn needs_prepare(&self) -> bool {
         O::NEEDS_PREPARE
+    }
+
+    fn keeps_replies(&mut self) -> Option<&mut Option<KeptReplies>> {
+        Operation::keeps_replies(self)
     }
 
     fn encode(self: Box<Self>, body: &mut Body) {

@@ -11,6 +11,7 @@
 
 pub mod conformance;
 mod engine;
+mod kept_replies;
 pub(crate) mod list;
 mod messages;
 mod optional;
@@ -30,6 +31,7 @@ pub use self::engine::{
     Branch, Context, Deferrable, Effect, Engine, Failure, FlushOutcome, FlushPriority, Job, Notice, Operation, Origin,
     Outcome, Properties, Setup, Space, Step, Weight,
 };
+pub use self::kept_replies::KeptReplies;
 use self::list::{AllGroups, GroupsOf, Stores};
 pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};

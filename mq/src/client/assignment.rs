@@ -16,10 +16,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use triune_member::{Error, ErrorKind};
 
-use super::claim::{Claim, Commit};
+use super::claim::{Claim, Commit, Senders};
 use super::context::{ScopedTask, Subscription};
 use super::errors::{check, needs_attention, only};
-use super::fetcher::{self, Decoded, Output};
+use super::fetcher::{self, Decoded, Output, Position};
 use super::membership::{GroupKind, Membership};
 use crate::share::Partition;
 use crate::wire::{
@@ -31,7 +31,7 @@ struct Assignment {
     owned: BTreeMap<Partition, Owned>,
     membership: Membership,
     output: Output,
-    commits: mpsc::UnboundedSender<Commit>,
+    senders: Senders,
 }
 
 struct Owned {
@@ -55,11 +55,12 @@ async fn join(subscription: Arc<Subscription>) -> Result<Receiver, Error> {
     let membership = Membership::join(Arc::clone(&subscription), GroupKind::Consumer).await?;
     let (output, batches) = mpsc::channel(BATCHES_AHEAD);
     let (commits, inbox) = mpsc::unbounded_channel();
-    let assignment = Assignment { owned: BTreeMap::new(), membership, output, commits };
+    let (resets, reset_claims) = mpsc::unbounded_channel();
+    let assignment = Assignment { owned: BTreeMap::new(), membership, output, senders: Senders { commits, resets } };
     let mut shutdown = subscription.context.shutdown_guard();
     subscription.context.endpoint.spawn(async move {
         tokio::select! {
-            () = assignment.run(inbox) => {}
+            () = assignment.run(inbox, reset_claims) => {}
             () = shutdown.stopping() => {}
         }
     });
@@ -67,7 +68,11 @@ async fn join(subscription: Arc<Subscription>) -> Result<Receiver, Error> {
 }
 
 impl Assignment {
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Commit>) {
+    async fn run(
+        mut self,
+        mut inbox: mpsc::UnboundedReceiver<Commit>,
+        mut resets: mpsc::UnboundedReceiver<(Arc<Claim>, Option<i64>)>,
+    ) {
         self.reconcile();
         let mut is_dropped = false;
         loop {
@@ -79,6 +84,7 @@ impl Assignment {
             let mut commits = Vec::new();
             tokio::select! {
                 _ = inbox.recv_many(&mut commits, COMMITS_MAX) => self.commit(commits).await,
+                Some((claim, stored)) = resets.recv() => self.restart(&claim, stored),
                 () = self.membership.heartbeat_due() => self.heartbeat().await,
                 () = self.output.closed(), if !is_dropped => {
                     is_dropped = true;
@@ -121,14 +127,30 @@ impl Assignment {
             }
         }
 
-        // The assignment can be newer than the description. The next heartbeat has both.
-        let Some(topic) = &self.membership.topic else { return };
-        for partition in wanted.into_iter().filter(|(id, _)| *id == u128::from_be_bytes(topic.id)) {
-            let subscription = Arc::clone(&self.membership.identity.subscription);
-            let claim = Arc::new(Claim::new(subscription, partition, self.commits.clone()));
-            let phase = Phase::Reading { _fetcher: fetcher::spawn(&claim, topic, self.output.clone()) };
-            self.owned.insert(partition, Owned { claim, phase });
+        for partition in wanted {
+            self.read(partition, |_| Position::Committed);
         }
+    }
+
+    /// Reads a partition again from the offset to which it was reset. The records of the old claim cannot be committed.
+    fn restart(&mut self, claim: &Arc<Claim>, stored: Option<i64>) {
+        let is_reading =
+            |owned: &Owned| Arc::ptr_eq(&owned.claim, claim) && matches!(owned.phase, Phase::Reading { .. });
+        if self.owned.get(&claim.partition).is_some_and(is_reading) {
+            self.owned.remove(&claim.partition);
+            self.read(claim.partition, |claim| Position::begin_at(claim, stored));
+        }
+    }
+
+    /// Starts to read a partition under a new claim.
+    fn read(&mut self, partition: Partition, begin: impl FnOnce(&Claim) -> Position) {
+        // The assignment can be newer than the description. The next heartbeat has both.
+        let topic = self.membership.topic.as_ref().filter(|topic| u128::from_be_bytes(topic.id) == partition.0);
+        let Some(topic) = topic else { return };
+        let subscription = Arc::clone(&self.membership.identity.subscription);
+        let claim = Arc::new(Claim::new(subscription, partition, self.senders.clone()));
+        let phase = Phase::Reading { _fetcher: fetcher::spawn(&claim, topic, begin(&claim), self.output.clone()) };
+        self.owned.insert(partition, Owned { claim, phase });
     }
 
     fn release_settled(&mut self) {

@@ -2,6 +2,7 @@
 //!
 //! A partition that is assigned again gets a new claim, so records from before cannot be committed.
 
+use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -16,8 +17,16 @@ use crate::share::Partition;
 pub(super) struct Claim {
     pub(super) subscription: Arc<Subscription>,
     pub(super) partition: Partition,
-    commits: mpsc::UnboundedSender<Commit>,
+    assignment: Senders,
     progress: Mutex<Progress>,
+}
+
+/// The way to the consumer's task.
+#[derive(Clone)]
+pub(super) struct Senders {
+    pub(super) commits: mpsc::UnboundedSender<Commit>,
+    /// Takes a claim whose committed offset was moved back, with that offset.
+    pub(super) resets: mpsc::UnboundedSender<(Arc<Claim>, Option<i64>)>,
 }
 
 #[derive(Default)]
@@ -28,7 +37,45 @@ struct Progress {
     held: usize,
     /// The offset after the last record that the stream has yielded.
     yielded_end: i64,
+    /// The records below this offset are known to be committed.
     committed_end: i64,
+    /// The committed offset as this claim has last read or set it.
+    stored: Option<i64>,
+}
+
+/// What a transaction needs to guard a record by its group's committed offset.
+#[derive(Clone)]
+pub struct Checkpoint(pub(super) Arc<Claim>);
+
+impl Checkpoint {
+    /// Returns the committed offset that a transaction must find, if it consumes records from `first_offset` on.
+    pub fn expected(&self, first_offset: i64) -> Option<i64> {
+        let progress = self.0.progress.lock();
+        // The group has passed the record. Only a reset to exactly that record could make it due again.
+        if progress.committed_end > first_offset { Some(first_offset) } else { progress.stored }
+    }
+
+    /// Records the committed offset that a transaction has set or found, instead of the `expected` one.
+    ///
+    /// Returns false if the consumer's records no longer count, because it has lost the partition or the offset was moved
+    /// back. In that case the stream continues at the new offset.
+    pub fn observe(&self, expected: Option<i64>, found: Option<i64>) -> bool {
+        let mut progress = self.0.progress.lock();
+        if found < expected {
+            progress.is_revoked = true;
+            _ = self.0.assignment.resets.send((Arc::clone(&self.0), found));
+        } else if let Some(offset) = found {
+            progress.committed_end = progress.committed_end.max(offset);
+            progress.stored = Some(progress.committed_end);
+        }
+        !progress.is_revoked
+    }
+}
+
+impl fmt::Debug for Checkpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Checkpoint").field(&self.0.progress.lock().stored).finish()
+    }
 }
 
 /// Exists as long as the program holds a record, which it may still commit.
@@ -46,12 +93,8 @@ pub(super) struct Commit {
 }
 
 impl Claim {
-    pub(super) fn new(
-        subscription: Arc<Subscription>,
-        partition: Partition,
-        commits: mpsc::UnboundedSender<Commit>,
-    ) -> Self {
-        Self { subscription, partition, commits, progress: Mutex::default() }
+    pub(super) fn new(subscription: Arc<Subscription>, partition: Partition, assignment: Senders) -> Self {
+        Self { subscription, partition, assignment, progress: Mutex::default() }
     }
 
     /// Records that the stream yields this offset. Returns `None` if it must not.
@@ -80,7 +123,14 @@ impl Claim {
     }
 
     pub(super) fn set_committed(&self, end: i64) {
-        self.progress.lock().committed_end = end;
+        let mut progress = self.progress.lock();
+        progress.committed_end = end;
+        progress.stored = Some(end);
+    }
+
+    /// Records the committed offset at which the stream begins.
+    pub(super) fn begin_at(&self, stored: Option<i64>) {
+        self.progress.lock().stored = stored;
     }
 
     /// Returns the error for a commit after the release.
@@ -107,7 +157,11 @@ impl Receipt {
             return Ok(());
         }
         let (reply, result) = oneshot::channel();
-        claim.commits.send(Commit { claim: Arc::clone(claim), end: self.end, reply }).map_err(|_| claim.lost())?;
+        claim
+            .assignment
+            .commits
+            .send(Commit { claim: Arc::clone(claim), end: self.end, reply })
+            .map_err(|_| claim.lost())?;
         result.await.unwrap_or_else(|_| Err(claim.lost().with_kind(ErrorKind::OutcomeUnknown)))
     }
 }

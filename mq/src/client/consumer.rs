@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use triune_member::Error;
 
 use super::assignment;
-use super::claim::Receipt;
+use super::claim::{Checkpoint, Receipt};
 use super::context::Subscription;
 use super::fetcher::Decoded;
 use super::message::{Decode, Message};
@@ -102,6 +102,12 @@ impl<T> Record<T> {
     /// Returns the topic's UUID. A topic that is deleted and created again has another.
     pub fn topic_id(&self) -> u128 {
         self.receipt.claim.partition.0
+    }
+}
+
+impl<T> From<&Record<T>> for Checkpoint {
+    fn from(record: &Record<T>) -> Self {
+        Self(Arc::clone(&record.receipt.claim))
     }
 }
 

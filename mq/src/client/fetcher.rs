@@ -33,20 +33,28 @@ struct Fetcher {
 
 /// Where the next fetch begins.
 #[derive(Clone, Copy)]
-enum Position {
+pub(super) enum Position {
     Committed,
     Earliest,
     At(i64),
 }
 
-pub(super) fn spawn(claim: &Arc<Claim>, topic: &TopicDescription, output: Output) -> ScopedTask {
+impl Position {
+    /// Begins at a committed offset, or without one at the earliest record.
+    pub(super) fn begin_at(claim: &Claim, stored: Option<i64>) -> Self {
+        claim.begin_at(stored);
+        stored.map_or(Self::Earliest, Self::At)
+    }
+}
+
+pub(super) fn spawn(claim: &Arc<Claim>, topic: &TopicDescription, position: Position, output: Output) -> ScopedTask {
     let context = &claim.subscription.context;
     let fetcher = Fetcher {
         claim: Arc::clone(claim),
         group: GroupId(topic.placement.group_of(claim.partition.1)),
         bytes_max: (TOPIC_BYTES_MAX / topic.partitions).min(PARTITION_BYTES_MAX),
         connection: context.connect(),
-        position: Position::Committed,
+        position,
         output,
     };
     ScopedTask(context.endpoint.spawn(fetcher.run()))
@@ -104,7 +112,7 @@ impl Fetcher {
         check(&subscription.group, response.error_code, None)?;
         let found = only(only(response.topics)?.partitions)?;
         check(&subscription.topic, found.error_code, None)?;
-        Ok(if found.committed_offset < 0 { Position::Earliest } else { Position::At(found.committed_offset) })
+        Ok(Position::begin_at(&self.claim, Some(found.committed_offset).filter(|offset| *offset >= 0)))
     }
 
     async fn find_earliest(&mut self) -> Result<Position, Error> {

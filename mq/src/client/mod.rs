@@ -36,6 +36,7 @@ use std::time::Duration;
 use triune_listener::{HostPort, Listeners, Protocol, ServeError};
 use triune_member::host::Host;
 
+pub use self::claim::Checkpoint;
 pub use self::consumer::{Consumer, Record};
 use self::context::Context;
 pub use self::message::Message;

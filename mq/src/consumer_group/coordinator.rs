@@ -271,6 +271,22 @@ impl Coordinator {
         self.remove_one_unused(stamp_ms);
     }
 
+    /// Returns a committed offset. A negative one, which Kafka's clients may commit, counts as none.
+    pub(crate) fn committed_offset(&self, of: &crate::GroupPartition) -> Option<i64> {
+        let committed = self.groups.get(&of.consumer_group)?.offsets.get(&of.topic, of.partition)?;
+        Some(committed.offset).filter(|offset| *offset >= 0)
+    }
+
+    /// Keeps the group's offsets until they are deleted, however long it has no members.
+    pub(crate) fn retain_offsets(&mut self, stamp_ms: u64, id: &str) {
+        if self.groups.get(id).is_some_and(|group| group.header.retention_ms != u64::MAX) {
+            _ = self.change(id, stamp_ms, |group, _| {
+                group.header.retention_ms = u64::MAX;
+                Ok(())
+            });
+        }
+    }
+
     /// Returns whether the limits allow the group an offset for this partition.
     pub(crate) fn has_capacity(&self, id: &str, topic: &str, partition: i32) -> bool {
         self.has_offset(id, topic, partition) || !self.rows.are_full(id, Budget::Offsets)

@@ -106,6 +106,7 @@ pub(super) async fn delivered(member_client: &MemberClient, mut decided: Decided
 ///
 /// # Errors
 /// [`RequestError::NotHosted`] if this member has no replica of the partition's data group, or the error of a read.
+#[cfg(feature = "testing")]
 pub async fn end_offset(
     member_client: &MemberClient,
     topic: &str,

@@ -43,8 +43,8 @@ use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    FlushPriority, Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
-    Properties, Resources, Rng, Setup, StateError, Step, Ticket,
+    FlushPriority, Groups, KeptReplies, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence,
+    Preconditions, Properties, Resources, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, layout};
@@ -54,6 +54,7 @@ use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
 
 use self::cross_group::CrossGroup;
+#[cfg(feature = "testing")]
 pub use self::delivered::end_offset;
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
@@ -299,6 +300,11 @@ impl Engine for MqStore {
         })
     }
 
+    fn encode_reply(reply: &QueueReply, bytes_max: usize) -> Option<Bytes> {
+        let QueueReply::Txn(decided) = reply else { return None };
+        KeptReplies::encode_within(decided, bytes_max)
+    }
+
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<QueueReply> {
         let queue = &mut self.queue;
         Ok(Some(match query {
@@ -415,22 +421,29 @@ impl Permissions for MqStore {
     /// The Kafka API checks permissions itself. Only a cross-store transaction names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
+        let may_consume = |consumer_group: &str, topic: &str| {
+            permissions::require(account, AclOperation::Read, ResourceType::Group, consumer_group)?;
+            permissions::require(account, AclOperation::Read, ResourceType::Topic, topic)
+        };
         for step in txn.all_steps() {
             match step {
                 crate::Step::Publish(step) => {
                     permissions::require(account, AclOperation::Write, ResourceType::Topic, &step.topic)?
                 }
-                crate::Step::Commit(step) => {
-                    permissions::require(account, AclOperation::Read, ResourceType::Group, &step.consumer_group)?;
-                    permissions::require(account, AclOperation::Read, ResourceType::Topic, &step.topic)?;
-                }
+                crate::Step::Commit(step) => may_consume(&step.consumer_group, &step.topic)?,
+                crate::Step::ReadOffset(of) => may_consume(&of.consumer_group, &of.topic)?,
             }
         }
-        Ok(())
+        txn.compares.iter().try_for_each(|compare| may_consume(&compare.of.consumer_group, &compare.of.topic))
     }
 }
 
 impl Preconditions for MqStore {
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        let Op::Txn(txn) = op else { return Ok(true) };
+        Ok(txn.compares_hold(&self.consumer_groups.coordinator))
+    }
+
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
         // The request was delayed, and its client has meanwhile continued through another connection. Applying it now
         // could undo the client's newer requests.

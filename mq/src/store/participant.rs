@@ -3,13 +3,14 @@
 //! The coordinator in `triune_txn::global` knows each store only through the trait `Participant`. It uses it to add
 //! steps to either branch, to put them into the log entry, and to take the queue's results out of the reply.
 
+use bytes::Bytes;
 use triune_member::MemberClient;
 use triune_member::api::RequestError;
-use triune_member::store::{self, Reply};
+use triune_member::store::{self, KeptReplies, Reply};
 use triune_txn::global::{Branch, Participant};
 
 use super::delivered::{check_capacity, default_replication_factor, delivered};
-use super::{Op, QueueReply};
+use super::{MqStore, Op, QueueReply};
 use crate::{Decided, Step, Txn};
 
 impl Participant for Txn {
@@ -29,6 +30,10 @@ impl Participant for Txn {
 
     fn results(reply: Reply) -> Option<Self::Results> {
         if let QueueReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
+    }
+
+    fn recall(kept: &KeptReplies, _: &Bytes) -> Option<Reply> {
+        kept.get::<MqStore, _>().map(|decided| Reply::of(QueueReply::Txn(decided)))
     }
 
     async fn before_commit(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {

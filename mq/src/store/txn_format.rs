@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::{CommitOffset, Publish, Step, TopicDefaults, Txn};
+use crate::{CommitOffset, GroupPartition, OffsetCompare, Publish, Step, TopicDefaults, Txn};
 
 /// A [`Txn`] with its [`TopicDefaults`] as separate fields.
 #[derive(Message)]
@@ -27,6 +27,20 @@ pub(super) struct LoggedTxn {
     replication_factor: u32,
     #[prost(message, repeated, tag = "8")]
     consumed_topics: Vec<TopicId>,
+    #[prost(message, repeated, tag = "9")]
+    compares: Vec<LoggedCompare>,
+}
+
+#[derive(Message)]
+struct LoggedCompare {
+    #[prost(string, tag = "1")]
+    consumer_group: String,
+    #[prost(string, tag = "2")]
+    topic: String,
+    #[prost(int32, tag = "3")]
+    partition: i32,
+    #[prost(int64, optional, tag = "4")]
+    expected: Option<i64>,
 }
 
 #[derive(Message)]
@@ -37,7 +51,7 @@ struct TopicId {
     low: u64,
 }
 
-/// A [`CommitOffset`] if it has a consumer group, and otherwise a [`Publish`].
+/// A [`CommitOffset`] or the read of an offset if it has a consumer group, and otherwise a [`Publish`].
 #[derive(Message)]
 struct LoggedStep {
     #[prost(string, tag = "1")]
@@ -56,6 +70,8 @@ struct LoggedStep {
     offset: i64,
     #[prost(uint64, optional, tag = "8")]
     timestamp_ms: Option<u64>,
+    #[prost(bool, tag = "9")]
+    is_read: bool,
 }
 
 /// One header of a record.
@@ -70,6 +86,7 @@ struct Header {
 impl LoggedTxn {
     pub(super) fn new(txn: Txn) -> Self {
         Self {
+            compares: txn.compares.into_iter().map(LoggedCompare::new).collect(),
             success: txn.success.into_iter().map(LoggedStep::new).collect(),
             failure: txn.failure.into_iter().map(LoggedStep::new).collect(),
             partitions_default: txn.partitions_default,
@@ -83,6 +100,7 @@ impl LoggedTxn {
 
     pub(super) fn into_txn(self) -> Txn {
         Txn {
+            compares: self.compares.into_iter().map(LoggedCompare::into_compare).collect(),
             success: self.success.into_iter().map(LoggedStep::into_step).collect(),
             failure: self.failure.into_iter().map(LoggedStep::into_step).collect(),
             requires_topics: self.requires_topics,
@@ -94,6 +112,17 @@ impl LoggedTxn {
                 timestamp_after_max_ms: self.timestamp_after_max_ms,
             },
         }
+    }
+}
+
+impl LoggedCompare {
+    fn new(OffsetCompare { of, expected }: OffsetCompare) -> Self {
+        Self { consumer_group: of.consumer_group, topic: of.topic, partition: of.partition, expected }
+    }
+
+    fn into_compare(self) -> OffsetCompare {
+        let Self { consumer_group, topic, partition, expected } = self;
+        OffsetCompare { of: GroupPartition { consumer_group, topic, partition }, expected }
     }
 }
 
@@ -121,14 +150,16 @@ impl LoggedStep {
                 offset,
                 ..Self::default()
             },
+            Step::ReadOffset(of) => Self { is_read: true, ..Self::new(of.commit(0).into()) },
         }
     }
 
     fn into_step(self) -> Step {
-        let Self { topic, partition, key, value, headers, consumer_group, offset, timestamp_ms } = self;
+        let Self { topic, partition, key, value, headers, consumer_group, offset, timestamp_ms, is_read } = self;
         match consumer_group {
             Some(consumer_group) => {
-                Step::Commit(CommitOffset { consumer_group, topic, partition: partition.unwrap_or(0), offset })
+                let of = GroupPartition { consumer_group, topic, partition: partition.unwrap_or(0) };
+                if is_read { Step::ReadOffset(of) } else { of.commit(offset).into() }
             }
             None => {
                 let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();

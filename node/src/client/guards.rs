@@ -1,6 +1,6 @@
 //! The conditions of a [`Txn`](crate::Txn): how they become compares, and which of them has failed.
 //!
-//! The member reports only that some compare was false. So each guard also reads its key or cursor in the failure
+//! The member reports only that some compare was false. So each guard also reads its key, cursor or offset in the failure
 //! branch. Those reads run in the same log entry, and see exactly what the compares saw.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, OpResult, RangeOp, Request};
 use triune_kv::internal::store::Sequence;
 use triune_mq::Record;
-use triune_mq::internal::CommitOffset;
+use triune_mq::internal::{self as mq, Checkpoint, GroupPartition, OffsetCompare};
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
 
 /// The guard that has stopped a transaction. It is the [cause](crate::Error::downcast_ref) of a `Conflict` that is not
@@ -27,30 +27,27 @@ pub enum FailedGuard {
     /// Use the existing entry, or another key.
     #[error("if_absent: the key {key:?} exists")]
     IfAbsent { key: String },
-    /// The consumer group has moved past the record. Drop it and take the next one. To process records again after a
-    /// reset of the offsets, call [`Client::forget_consumed`](crate::Client::forget_consumed).
-    #[error(
-        "consume: {topic}/{partition} is already consumed up to offset {next_offset}; skip the record, or to process \
-         it again, call Client::forget_consumed or run TXN.FORGET {cursor:?}"
-    )]
-    Consume { topic: String, partition: i32, next_offset: i64, cursor: String },
+    /// The consumer group has moved past the record, or its offset was reset. Drop the record and take the next one.
+    /// After a reset, the stream continues at `next_offset`, which is -1 if the offset was deleted.
+    #[error("consume: the group's offset in {topic}/{partition} has moved to {next_offset}; take the next record")]
+    Consume { topic: String, partition: i32, next_offset: i64 },
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Guards {
     pub(super) idempotency_key: Option<String>,
-    /// By the name of the partition's cursor.
-    consumed: BTreeMap<String, Consumed>,
+    /// By the partition and the id of its topic.
+    consumed: BTreeMap<(GroupPartition, u128), Consumed>,
     pub(super) keys: Vec<KeyGuard>,
 }
 
 /// The records of one partition that a transaction consumes.
 #[derive(Debug)]
 struct Consumed {
-    topic_id: u128,
+    checkpoint: Checkpoint,
     first_offset: i64,
-    /// Has the offset after the last record.
-    commit: CommitOffset,
+    /// The offset after the last record.
+    next_offset: i64,
 }
 
 #[derive(Debug)]
@@ -68,9 +65,14 @@ pub(super) enum Expected {
     Held(i64),
 }
 
+/// The committed offset that one attempt requires, for each consumed partition.
+pub(super) struct ExpectedOffsets(Vec<Option<i64>>);
+
 /// Why a transaction has taken its failure branch.
 pub(super) enum Diagnosis {
     Repeat,
+    /// A committed offset has advanced, but not past the records. Another attempt expects the new one.
+    Outdated,
     Failed(FailedGuard),
 }
 
@@ -78,16 +80,15 @@ impl Guards {
     pub(super) fn consume<T>(&mut self, record: &Record<T>) {
         let first_offset = record.offset();
         let next_offset = first_offset + 1;
-        let commit = CommitOffset {
+        let of = GroupPartition {
             consumer_group: record.group().to_owned(),
             topic: record.topic().to_owned(),
             partition: record.partition(),
-            offset: next_offset,
         };
-        let new = Consumed { topic_id: record.topic_id(), first_offset, commit };
-        let all = self.consumed.entry(cursor_of(record)).or_insert(new);
+        let new = Consumed { checkpoint: record.into(), first_offset, next_offset };
+        let all = self.consumed.entry((of, record.topic_id())).or_insert(new);
         all.first_offset = all.first_offset.min(first_offset);
-        all.commit.offset = all.commit.offset.max(next_offset);
+        all.next_offset = all.next_offset.max(next_offset);
     }
 
     pub(super) fn count(&self) -> usize {
@@ -99,52 +100,73 @@ impl Guards {
         self.idempotency_key.is_some() || !self.consumed.is_empty()
     }
 
-    pub(super) fn add_to(&self, transaction: &mut Transaction) {
+    pub(super) fn add_to(&self, transaction: &mut Transaction) -> ExpectedOffsets {
         if let Some(key) = &self.idempotency_key {
-            add_cursor(transaction, 0, CursorStep::evictable_key(key.clone()));
+            transaction.part::<CursorTxn>().guards.push(CursorGuard { name: key.clone(), at_most: 0 });
+            transaction.push::<CursorTxn>(Branch::Failure, CursorStep::new(key.clone(), None, None));
+            transaction.push::<CursorTxn>(Branch::Success, CursorStep::evictable_key(key.clone()));
         }
-        for (cursor, Consumed { topic_id, first_offset, commit }) in &self.consumed {
-            // The cursor may be below the first offset, because compaction and Kafka transactions leave gaps.
-            let advance = CursorStep::new(cursor.clone(), Some(commit.offset.cast_unsigned()), None);
-            add_cursor(transaction, first_offset.cast_unsigned(), advance);
-            let queue = transaction.part::<triune_mq::internal::Txn>();
+        let mut offsets = Vec::new();
+        for ((of, topic_id), consumed) in &self.consumed {
+            let expected = consumed.checkpoint.expected(consumed.first_offset);
+            offsets.push(expected);
+            let queue = transaction.part::<mq::Txn>();
             queue.consumed_topics.push(*topic_id);
-            queue.success.push(commit.clone().into());
+            queue.compares.push(OffsetCompare { of: of.clone(), expected });
+            queue.success.push(of.clone().commit(consumed.next_offset).into());
+            queue.failure.push(mq::Step::ReadOffset(of.clone()));
         }
         for guard in &self.keys {
             guard.add_to(transaction);
         }
+        ExpectedOffsets(offsets)
+    }
+
+    /// Tells the consumers that the transaction has moved their offsets.
+    pub(super) fn on_commit(&self) {
+        for consumed in self.consumed.values() {
+            consumed.checkpoint.observe(None, Some(consumed.next_offset));
+        }
     }
 
     /// Interprets the results of the failure branch. Returns `None` if they do not belong to these guards.
-    pub(super) fn diagnose(&self, mut committed: Committed) -> Option<Diagnosis> {
-        let mut cursors = committed.take::<CursorTxn>().unwrap_or_default().into_iter();
+    pub(super) fn diagnose(&self, mut committed: Committed, expected: ExpectedOffsets) -> Option<Diagnosis> {
+        let offsets = committed.take::<mq::Txn>().unwrap_or_default().offsets;
+        let mut lost = None;
+        let mut is_outdated = false;
+        for ((((of, _), consumed), expected), &next_offset) in self.consumed.iter().zip(expected.0).zip(&offsets) {
+            let found = Some(next_offset).filter(|offset| *offset >= 0);
+            if found == expected {
+                continue;
+            }
+            if consumed.checkpoint.observe(expected, found) && next_offset <= consumed.first_offset {
+                is_outdated = true;
+            } else {
+                lost.get_or_insert(FailedGuard::Consume {
+                    topic: of.topic.clone(),
+                    partition: of.partition,
+                    next_offset,
+                });
+            }
+        }
+
         // A repeat comes first, because the first attempt has usually made the other guards false.
         let is_repeat = match self.idempotency_key {
-            Some(_) => cursors.next()? > 0,
-            None => self.is_last_consumed(cursors.as_slice()),
+            Some(_) => *committed.take::<CursorTxn>()?.first()? > 0,
+            None => lost.is_some() && self.is_last_consumed(&offsets),
         };
         if is_repeat {
             return Some(Diagnosis::Repeat);
         }
-
-        for ((cursor, consumed), value) in self.consumed.iter().zip(cursors) {
-            let next_offset = value.cast_signed();
-            if next_offset > consumed.first_offset {
-                let CommitOffset { topic, partition, .. } = consumed.commit.clone();
-                let cursor = cursor.clone();
-                return Some(Diagnosis::Failed(FailedGuard::Consume { topic, partition, next_offset, cursor }));
-            }
-        }
-        let reads = committed.take::<Sequence>()?.responses;
-        self.keys.iter().zip(&reads).find_map(|(guard, read)| guard.failure(read)).map(Diagnosis::Failed)
+        let reads = committed.take::<Sequence>().map_or_else(Vec::new, |result| result.responses);
+        let failed = lost.or_else(|| self.keys.iter().zip(&reads).find_map(|(guard, read)| guard.failure(read)));
+        failed.map(Diagnosis::Failed).or(is_outdated.then_some(Diagnosis::Outdated))
     }
 
-    /// Whether each cursor is exactly where this transaction would leave it. A higher one proves nothing: the record
+    /// Whether each offset is exactly where this transaction would leave it. A higher one proves nothing: the record
     /// may have been skipped.
-    fn is_last_consumed(&self, cursors: &[u64]) -> bool {
-        let ends = self.consumed.values().map(|consumed| consumed.commit.offset.cast_unsigned());
-        !cursors.is_empty() && ends.eq(cursors.iter().copied())
+    fn is_last_consumed(&self, offsets: &[i64]) -> bool {
+        self.consumed.values().map(|consumed| &consumed.next_offset).eq(offsets)
     }
 }
 
@@ -180,21 +202,4 @@ impl KeyGuard {
             _ => None,
         }
     }
-}
-
-/// Names the cursor that guards the record's partition.
-///
-/// The committed offset cannot be the guard. It may be in another group, which gets it only after the commit. It also
-/// expires, and a plain commit of an earlier record moves it back.
-pub(super) fn cursor_of<T>(record: &Record<T>) -> String {
-    // A recreated topic has another id, and so starts with new cursors. The consumer group comes first, so that a
-    // permission for a prefix covers its cursors.
-    format!("{}/{:032x}/{}", record.group(), record.topic_id(), record.partition())
-}
-
-/// Adds `step`, and the guard that its cursor is `at_most` this value before.
-fn add_cursor(transaction: &mut Transaction, at_most: u64, step: CursorStep) {
-    transaction.part::<CursorTxn>().guards.push(CursorGuard { name: step.name.clone(), at_most });
-    transaction.push::<CursorTxn>(Branch::Failure, CursorStep::new(step.name.clone(), None, None));
-    transaction.push::<CursorTxn>(Branch::Success, step);
 }

@@ -17,7 +17,7 @@ use triune_kv::{Kv, KvStream, Leader, Lock};
 use triune_listener::Listeners;
 use triune_member::Error;
 use triune_member::store::PlainStore;
-use triune_mq::{ConsumerGroup, Record, Topic};
+use triune_mq::{ConsumerGroup, Topic};
 
 use self::connection::Connection;
 pub use self::guards::FailedGuard;
@@ -77,16 +77,6 @@ impl Client {
     /// Begins a transaction across any of the stores.
     pub fn txn(&self) -> Txn {
         Txn::new(self.connection.clone(), self.cache.clone())
-    }
-
-    /// Forgets what the record's consumer group has [consumed](Txn::consume) of its partition, so that transactions
-    /// can process those records a second time. It does not move the group's offset.
-    ///
-    /// Call it once for each partition after you have reset the offsets or deleted the group. Do not call it on every
-    /// conflict: a consumer that has lost its partition gets the same error.
-    pub fn forget_consumed<T>(&self, record: &Record<T>) -> impl Future<Output = Result<(), Error>> + Send {
-        let txn = self.txn().delete_cursor(guards::cursor_of(record));
-        async move { txn.commit().await.map(|_| ()) }
     }
 
     /// Waits for the lock `name`, which then renews itself until it is dropped. See [`triune_kv::Client::lock`].

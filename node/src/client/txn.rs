@@ -20,7 +20,7 @@ use triune_member::store::{PlainOp, PlainStore, PlainWrites};
 use triune_member::{BoxError, Error, ErrorKind};
 use triune_mq::internal::Publish;
 use triune_mq::{Record, Topic};
-use triune_txn::global::{Branch, CursorStep, CursorTxn, Options, Participant, Transaction};
+use triune_txn::global::{Branch, CursorStep, Options, Participant, Transaction};
 
 use super::connection::{Connection, Request};
 use super::guards::{Diagnosis, Expected, Guards, KeyGuard};
@@ -128,10 +128,10 @@ impl Txn {
     /// |---|---|
     /// | is the last that was consumed, and there is no idempotency key | [`Outcome::AlreadyCommitted`] |
     /// | is otherwise behind the consumed ones | `Conflict`, with [`FailedGuard::Consume`](crate::FailedGuard::Consume) |
+    /// | was read before a reset of the offset | the same. The stream continues at the new offset |
     /// | is from a topic that was deleted | `Invalid`. A new topic of that name starts from its beginning |
     ///
-    /// The position is a cursor, so the user needs permission to write the prefix `.triune/cursor/<consumer group>/`.
-    /// It outlives a reset of the offsets. See [`Client::forget_consumed`](crate::Client::forget_consumed).
+    /// The guard is the committed offset itself, which then no longer expires.
     pub fn consume<T>(mut self, record: &Record<T>) -> Self {
         self.guards.consume(record);
         self
@@ -216,7 +216,17 @@ impl Txn {
         self.connection.call(request, |time_left| self.attempt(time_left)).await
     }
 
+    /// Repeats the transaction while only its idea of a committed offset is out of date.
     async fn attempt(&self, time_left: Duration) -> Result<Outcome, Error> {
+        let began = Instant::now();
+        loop {
+            if let Some(outcome) = self.attempt_once(time_left.saturating_sub(began.elapsed())).await? {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    async fn attempt_once(&self, time_left: Duration) -> Result<Option<Outcome>, Error> {
         if self.plain.is_empty() {
             return self.propose(None, time_left).await;
         }
@@ -227,13 +237,13 @@ impl Txn {
         Ok(outcome)
     }
 
-    /// `plain` has the effects of the writes to the application's stores.
-    async fn propose(&self, plain: Option<PlainOp>, time_left: Duration) -> Result<Outcome, Error> {
+    /// `plain` has the effects of the writes to the application's stores. `None` requests another attempt.
+    async fn propose(&self, plain: Option<PlainOp>, time_left: Duration) -> Result<Option<Outcome>, Error> {
         let mut transaction = Transaction::default();
         if let Some(op) = plain {
             transaction.set_plain(op);
         }
-        self.guards.add_to(&mut transaction);
+        let expected = self.guards.add_to(&mut transaction);
         for add_write in &self.writes {
             add_write(&mut transaction);
         }
@@ -250,18 +260,14 @@ impl Txn {
 
         let committed = self.connection.commits.run_embedded(transaction, ops, options, self.trace).await?;
         if committed.branch == Branch::Success {
-            return Ok(Outcome::Committed);
+            self.guards.on_commit();
+            return Ok(Some(Outcome::Committed));
         }
-        match self.guards.diagnose(committed).expect("the failure branch shows a guard that is false") {
-            Diagnosis::Repeat => Ok(Outcome::AlreadyCommitted),
+        match self.guards.diagnose(committed, expected).expect("the failure branch shows a guard that is false") {
+            Diagnosis::Repeat => Ok(Some(Outcome::AlreadyCommitted)),
+            Diagnosis::Outdated => Ok(None),
             Diagnosis::Failed(guard) => Err(Error::new(ErrorKind::Conflict, guard)),
         }
-    }
-
-    /// It is not public, because in one transaction with a guard on the cursor it would make retries unsafe.
-    pub(super) fn delete_cursor(self, name: String) -> Self {
-        let subject = Subject::Text(Name::new(name.as_bytes()));
-        self.write::<CursorTxn>(subject, name.len(), CursorStep::new(name, Some(0), None))
     }
 
     fn guard(mut self, key: &[u8], expected: Expected) -> Self {

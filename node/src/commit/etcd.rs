@@ -15,7 +15,7 @@ use triune_kv::internal::mvcc::{
 };
 use triune_kv::internal::store::{self as kv};
 use triune_member::api::RequestError;
-use triune_mq::internal::Published;
+use triune_mq::internal::{Decided, Published};
 use triune_txn::global::{Branch, Committed, Transaction};
 
 use super::keys::{Address, invalid};
@@ -69,6 +69,9 @@ enum ResponseFrom {
         shown: Option<Bytes>,
     },
     Offset,
+    OffsetGet {
+        key: Bytes,
+    },
 }
 
 /// Divides the compares and steps among the stores.
@@ -82,9 +85,10 @@ pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), 
         match Address::parse(&compare.key)? {
             Address::Kv => transaction.part::<TxnOp>().compares.push(compare),
             Address::Cache(key) => transaction.part::<cache_txn::Txn>().compares.push(key.compare(compare)?),
-            Address::Queue(_) | Address::Offset(_) => {
-                return Err(invalid(&compare.key, "a queue key cannot be compared"));
+            Address::Offset(key) => {
+                transaction.part::<triune_mq::internal::Txn>().compares.push(key.compare(&compare)?)
             }
+            Address::Queue(_) => return Err(invalid(&compare.key, "a queue key cannot be compared")),
         }
     }
 
@@ -145,7 +149,12 @@ fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> 
             to.push::<triune_mq::internal::Txn>(branch, target.commit(&put)?);
             ResponseFrom::Offset
         }
-        (Address::Queue(_) | Address::Offset(_), _) => {
+        (Address::Offset(target), Some(Request::Range(range))) => {
+            to.push::<triune_mq::internal::Txn>(branch, target.get(&range)?);
+            ResponseFrom::OffsetGet { key }
+        }
+        (Address::Offset(_), _) => return Err(invalid(&key, "delete an offset with a Kafka client")),
+        (Address::Queue(_), _) => {
             return Err(invalid(&key, "a queue key can only be written; read it with a Kafka client"));
         }
         (_, request) => {
@@ -157,11 +166,13 @@ fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> 
 
 impl Layout {
     /// Builds etcd's response from the stores' results. Returns `None` if they do not match the operations that `split` made.
-    pub(super) fn merge(self, mut committed: Committed, records: Vec<Published>) -> Option<TxnResult> {
+    pub(super) fn merge(self, mut committed: Committed) -> Option<TxnResult> {
         let TxnResult { revision, succeeded, responses } = committed.take::<TxnOp>()?;
         let mut responses = responses.into_iter();
         let mut cached = committed.take::<cache_txn::Txn>().unwrap_or_default().into_iter();
+        let Decided { records, offsets, .. } = committed.take::<triune_mq::internal::Txn>().unwrap_or_default();
         let mut records = records.into_iter();
+        let mut offsets = offsets.into_iter();
 
         // A cache key has no revisions. Version 1 tells clients that it exists.
         let pair =
@@ -171,6 +182,11 @@ impl Layout {
             merged.push(match from {
                 ResponseFrom::Kv => responses.next()?,
                 ResponseFrom::Offset => OpResult::Put(PutResult { revision, prev_kv: None }),
+                ResponseFrom::OffsetGet { key } => {
+                    let offset = Some(offsets.next()?).filter(|offset| *offset >= 0);
+                    let kvs = Vec::from_iter(pair(key, offset.map(|offset| offset.to_string().into())));
+                    OpResult::Range(RangeResult { revision, count: offset.is_some().into(), kvs, more: false })
+                }
                 ResponseFrom::Record { is_tombstone, shown } => {
                     let Published { partition, offset } = records.next()?;
                     // The offset is unknown if the topic was deleted first, or if the replica no longer remembers it.
@@ -186,7 +202,7 @@ impl Layout {
                         OpResult::Put(PutResult { revision, prev_kv })
                     }
                 }
-                // The command's reply is shown even without `prev_kv`, because it may be an error.
+                // The command's reply is shown even without `prev_kv`.
                 ResponseFrom::CacheCommand { key } => {
                     OpResult::Put(PutResult { revision, prev_kv: pair(key, Some(cached.next()?.reply)) })
                 }

@@ -18,7 +18,7 @@ use triune_cache::internal::txn::{self as cache_txn, Step, Test};
 use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
 use triune_kv::internal::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 use triune_member::api::RequestError;
-use triune_mq::internal::{self as mq, CommitOffset, Publish, check_topic_name};
+use triune_mq::internal::{self as mq, GroupPartition, OffsetCompare, Publish, check_topic_name};
 
 /// The store that an etcd key addresses, and the place in it.
 pub(super) enum Address {
@@ -43,8 +43,7 @@ enum Parameter {
 /// A record without its value.
 pub(super) struct QueueKey(Publish);
 
-/// A commit without its offset.
-pub(super) struct OffsetKey(CommitOffset);
+pub(super) struct OffsetKey(GroupPartition);
 
 impl Address {
     pub(super) fn parse(key: &Bytes) -> Result<Self, RequestError> {
@@ -174,15 +173,38 @@ impl OffsetKey {
         let partition = decimal(parts.next()?)?;
         let topic = parts.next()?.into();
         let consumer_group = parts.next()?.into();
-        Some(Self(CommitOffset { consumer_group, topic, partition, offset: 0 }))
+        Some(Self(GroupPartition { consumer_group, topic, partition }))
+    }
+
+    /// Translates a compare of the offset with a number, or a test that there is none.
+    pub(super) fn compare(self, compare: &Compare) -> Result<OffsetCompare, RequestError> {
+        use CompareOperand::{CreateRevision, ModRevision, Value, Version};
+        use CompareTarget::{Create, Mod};
+        let expected = match (CompareTarget::try_from(compare.target), &compare.operand) {
+            (Ok(CompareTarget::Value), Some(Value(value))) => str::from_utf8(value).ok().and_then(decimal).map(Some),
+            (
+                Ok(CompareTarget::Version | Create | Mod),
+                None | Some(Version(0) | CreateRevision(0) | ModRevision(0)),
+            ) => Some(None),
+            _ => None,
+        };
+        let expected = expected.filter(|_| compare.result == i32::from(CompareResult::Equal));
+        let reason = "compare an offset for equality: its value with a decimal number, or its version with 0";
+        Ok(OffsetCompare { of: self.0, expected: expected.ok_or_else(|| invalid(&compare.key, reason))? })
+    }
+
+    pub(super) fn get(self, op: &RangeOp) -> Result<mq::Step, RequestError> {
+        let plain = RangeOp { key: op.key.clone(), ..RangeOp::default() };
+        require(*op == plain, &op.key, "an offset is read one key at a time, without options")?;
+        Ok(mq::Step::ReadOffset(self.0))
     }
 
     pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, RequestError> {
         require_plain(op)?;
-        require(!op.prev_kv, &op.key, "an offset does not support prev_kv; read it with a Kafka client")?;
+        require(!op.prev_kv, &op.key, "an offset does not support prev_kv; get it in an earlier step")?;
         let offset = str::from_utf8(&op.value).ok().and_then(decimal);
         let offset = offset.ok_or_else(|| invalid(&op.key, "the value must be the next offset to read, in decimal"))?;
-        Ok(mq::Step::Commit(CommitOffset { offset, ..self.0 }))
+        Ok(self.0.commit(offset).into())
     }
 }
 

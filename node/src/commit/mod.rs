@@ -10,10 +10,11 @@
 //! the transaction atomic; this module only translates.
 
 mod etcd;
+mod identity;
 mod keys;
 mod metrics;
+mod positions;
 mod redis;
-mod stale_cursor;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -21,9 +22,8 @@ mod trace;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use tonic::Status;
-use triune_cache::internal::service::{self as cache_service, Exec, ExecError};
+use triune_cache::internal::service::{self as cache_service, Exec, ExecError, Executed};
 use triune_cache::internal::{store as cache_store, txn as cache_txn};
 use triune_kv::internal::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::internal::mvcc::{TxnOp, TxnResult};
@@ -32,13 +32,12 @@ use triune_listener::requests::TraceContext;
 use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, RequestError};
 use triune_member::store::PlainRejection;
-use triune_mq::internal::Published;
-use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
+use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction, UsedId};
 use triune_txn::source::Sources;
 
 pub(crate) use self::metrics::CommitMetrics;
 use self::metrics::{Attempt, Outcome};
-use self::stale_cursor::Position;
+use self::positions::{Finding, Positions};
 
 /// Commits the transactions of all clients and sources.
 #[derive(Debug)]
@@ -82,7 +81,7 @@ impl Commits {
         txn: TxnOp,
     ) -> Result<(Header, TxnResult), Status> {
         let start = Instant::now();
-        let attempt = self.metrics.etcd.begin();
+        let mut attempt = self.metrics.etcd.begin();
         let max = self.txn_ops_max;
         if [txn.compares.len(), txn.success.len(), txn.failure.len()].into_iter().any(|len| len > max) {
             return Err(status(KvError::TooManyOps { max }));
@@ -94,26 +93,25 @@ impl Commits {
         if let Some(context) = trace {
             trace::propagate(&mut transaction, context);
         }
-        let result = self.commit(transaction, Options { principal: Some(principal), wait }, attempt).await;
-        let (committed, records) = result.map_err(|error| match error.into() {
+        let result = self.commit(transaction, Options { principal: Some(principal), wait }, &mut attempt).await;
+        let committed = result.map_err(|error| match error.into() {
             rejection @ RequestError::Denied(_) => Status::permission_denied(format!("etcdserver: {rejection}")),
             rejection if rejection.as_own::<RetryReason>().is_some() => {
                 Status::aborted(format!("etcdserver: {rejection}"))
             }
             rejection => options.status(start, &rejection),
         })?;
-        Ok((committed.header, layout.merge(committed, records).ok_or_else(mismatch)?))
+        Ok((committed.header, layout.merge(committed).ok_or_else(mismatch)?))
     }
 
-    /// Adds Redis commands to `transaction` and commits it. Returns their replies, or `None` if a condition of the
-    /// transaction, such as `WATCH`, has failed.
+    /// Adds Redis commands to `transaction` and commits it.
     pub(crate) async fn run_commands(
         &self,
         mut transaction: Transaction,
         exec: Exec,
         origin: Origin,
-    ) -> Result<Option<Vec<Bytes>>, CommitError> {
-        let attempt = match origin {
+    ) -> Result<Executed, CommitError> {
+        let mut attempt = match origin {
             Origin::Client => self.metrics.redis.begin(),
             Origin::Source => self.metrics.source.begin(),
         };
@@ -124,21 +122,29 @@ impl Commits {
         }
         // A client without a login is anonymous. `None` would give it all permissions.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
-        let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
+        let layout = redis::translate(&mut transaction, &exec).map_err(CommitError::Rejected)?;
         if matches!(origin, Origin::Source) && transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().is_from_source = true;
         }
-        let position = Position::find(&transaction);
-        let (committed, records) = self.commit(transaction, options, attempt).await?;
-        if committed.branch == Branch::Success {
-            return layout.replies(committed, records).map(Some).ok_or(CommitError::Unknown);
+        let mut positions = Positions::find(&transaction);
+        for _ in 0..POSITION_ATTEMPTS_MAX {
+            if let Some(positions) = &positions {
+                positions.add_to(&mut transaction);
+            }
+            let committed = self.commit(transaction, options.clone(), &mut attempt).await?;
+            if committed.branch == Branch::Success {
+                let executed = if committed.is_repeat { Executed::Before } else { Executed::Now };
+                return layout.replies(committed).map(executed).ok_or(CommitError::Unknown);
+            }
+            match positions.as_mut().map_or(Finding::GuardFailed, |positions| positions.diagnose(committed)) {
+                Finding::GuardFailed => return Ok(Executed::GuardFailed),
+                Finding::Disagreement(error) => return Err(CommitError::Rejected(error)),
+                // Only a client can advance a cursor, and its transaction has nothing but the commands.
+                Finding::Retry => transaction = Transaction::default(),
+            }
+            redis::translate(&mut transaction, &exec).map_err(CommitError::Rejected)?;
         }
-        if let Some(position) = position
-            && let Some(error) = position.diagnose(&self.member_client).await
-        {
-            return Err(CommitError::Rejected(error));
-        }
-        Ok(None)
+        Err(CommitError::Transient("TRYAGAIN another client keeps moving the committed offset".into()))
     }
 
     /// Runs a transaction of the embedded client. `ops` is the number of its guards or its writes, whichever is higher.
@@ -149,23 +155,24 @@ impl Commits {
         options: Options,
         context: Option<TraceContext>,
     ) -> Result<Committed, Error> {
-        let attempt = self.metrics.embedded.begin();
+        let mut attempt = self.metrics.embedded.begin();
         if ops > self.txn_ops_max {
             return Err(Error::Rejected(KvError::TooManyOps { max: self.txn_ops_max }.into()));
         }
         if let Some(context) = context {
             trace::propagate(&mut transaction, context);
         }
-        self.commit(transaction, options, attempt).await.map(|(committed, _)| committed)
+        self.commit(transaction, options, &mut attempt).await
     }
 
-    /// Returns once every client can see the whole transaction, with the position of each record that it appended.
+    /// Returns once every client can see the whole transaction.
     async fn commit(
         &self,
-        transaction: Transaction,
+        mut transaction: Transaction,
         options: Options,
-        mut attempt: Attempt<'_>,
-    ) -> Result<(Committed, Vec<Published>), Error> {
+        attempt: &mut Attempt<'_>,
+    ) -> Result<Committed, Error> {
+        identity::identify_records(&mut transaction);
         attempt.outcome = Outcome::Unknown;
         let result = transaction.commit_with(&self.member_client, options).await;
         attempt.outcome = match &result {
@@ -175,21 +182,22 @@ impl Commits {
             Err(Error::Rejected(_)) => Outcome::Rejected,
             Err(_) => Outcome::Unknown,
         };
-        let mut committed = result?;
-        let records = committed.take::<triune_mq::internal::Txn>().unwrap_or_default().records;
-        Ok((committed, records))
+        result
     }
 }
 
 #[tonic::async_trait]
 impl cache_service::Commits for Commits {
-    async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError> {
+    async fn exec(&self, exec: Exec) -> Result<Executed, ExecError> {
         // The cache passes `SOURCE.WAIT` here like a transaction of one command. It only waits, and commits nothing.
         if let [(_, command)] = &exec.commands[..]
             && let Some((name, args)) = command.split_first()
             && name.eq_ignore_ascii_case(b"SOURCE.WAIT")
         {
-            return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Rejected);
+            return redis::wait(&self.sources, args)
+                .await
+                .map(|reply| Executed::Now(vec![reply]))
+                .map_err(ExecError::Rejected);
         }
         self.run_commands(Transaction::default(), exec, Origin::Client).await.map_err(|error| match error {
             CommitError::Rejected(text) | CommitError::Transient(text) => ExecError::Rejected(text),
@@ -201,9 +209,11 @@ impl cache_service::Commits for Commits {
 
 impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
+        use cache_txn::TxnError::{MarksFull, OutOfMemory};
         let Error::Rejected(rejection) = error else { return Self::Unknown };
         match rejection {
             _ if rejection.as_own::<RetryReason>().is_some() => Self::Transient(format!("TRYAGAIN {rejection}")),
+            _ if rejection.as_own() == Some(&UsedId::ReplyDropped) => Self::Rejected(format!("COMMITTED {rejection}")),
             RequestError::Denied(_) | RequestError::Auth(AuthError::PermissionDenied) => {
                 Self::PermissionDenied(format!("NOPERM {rejection}"))
             }
@@ -214,8 +224,8 @@ impl From<Error> for CommitError {
             // A missing or disabled user is a configuration error. If that were final, a SQL source would reject its
             // whole backlog, instead of waiting for the fix.
             RequestError::Auth(_) => Self::Unauthenticated(format!("NOPERM {rejection}")),
-            // The text of this rejection already begins with a Redis error code.
-            _ if rejection == cache_store::rejection(cache_txn::TxnError::OutOfMemory) => {
+            // The texts of these rejections already begin with a Redis error code.
+            _ if [OutOfMemory, MarksFull].map(cache_store::rejection).contains(&rejection) => {
                 Self::Transient(rejection.to_string())
             }
             RequestError::NoMemory => Self::Transient(format!("OOM command not allowed when {rejection}")),
@@ -236,3 +246,5 @@ fn exceeds_limit(rejection: &RequestError) -> bool {
 /// Every member decodes and checks a transaction without yielding, so millions of short commands could cause an
 /// election.
 const ARGS_MAX: usize = 500_000;
+/// A gap in the offsets takes two attempts. More are needed only while another client commits.
+const POSITION_ATTEMPTS_MAX: usize = 4;

@@ -1,8 +1,8 @@
 //! Translates the body of a `MULTI` to a [`Transaction`], and its results to RESP. A SQL source uses the same commands.
 //!
 //! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. A guard is a condition of the
-//! transaction: `WATCH`, `KV.CHECK`, `TXN.ONCE` or `TXN.ADVANCE`. There is no failure branch: if a guard fails, nothing
-//! changes.
+//! transaction: `WATCH`, `KV.CHECK`, `MQ.COMMIT … IF` or `TXN.ADVANCE`. There is no failure branch: if a guard fails,
+//! nothing changes.
 //!
 //! `Commits::run_commands` calls `translate`, commits, and then calls `Layout::replies`. A missing cursor is 0, and
 //! setting it to 0 deletes it.
@@ -21,11 +21,11 @@ use triune_kv::internal::mvcc::{
 };
 use triune_kv::internal::store::Sequence;
 use triune_listener::requests::TraceContext;
-use triune_mq::internal::{CommitOffset, Publish, Published};
-use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
+use triune_mq::internal::{self as mq, Decided, GroupPartition, OffsetCompare, Publish};
+use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Once, Transaction};
 use triune_txn::source::{SourceError, Sources};
 
-use super::trace;
+use super::{identity, trace};
 
 /// How the reply to each command is made.
 #[derive(Debug)]
@@ -45,6 +45,8 @@ enum Reply {
     Kv { with_revision: bool },
     /// The partition and the offset of the next record.
     Record,
+    /// A committed offset.
+    Offset,
     /// `+OK`, for a step that has moved a cursor.
     Advanced,
     /// The value of a cursor.
@@ -54,23 +56,32 @@ enum Reply {
 }
 
 /// Adds the commands to `transaction`. The error is a Redis client's reply.
-pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Layout, String> {
-    let Exec { resp3, watches, tracker, commands, scripts, .. } = exec;
+pub(super) fn translate(transaction: &mut Transaction, exec: &Exec) -> Result<Layout, String> {
+    let Exec { principal, resp3, watches, tracker, commands, scripts, is_plain } = exec;
     let mut replies = Vec::with_capacity(commands.len());
-    for (db, args) in &commands {
+    for (db, args) in commands {
         replies.push(add(transaction, *db, args)?);
     }
-    if let Some(context) = trace_context(&commands) {
+    if let Some(context) = trace_context(commands) {
         trace::propagate(transaction, context);
+    }
+    if transaction.get::<CursorTxn>().is_some()
+        && let Some(once) = &mut transaction.part::<CursorTxn>().once
+    {
+        // A retry may belong to another span of the trace.
+        let user = principal.as_ref().map_or(&[][..], |principal| &principal.name);
+        once.fingerprint = identity::fingerprint(user, commands.iter().filter(|(_, args)| !is_trace(args)));
+        once.reply_format = (*resp3).into();
     }
     if !watches.is_empty() || transaction.get::<cache_txn::Txn>().is_some() {
         let cache = transaction.part::<cache_txn::Txn>();
-        cache.resp3 = resp3;
-        cache.watches = watches;
-        cache.tracker = tracker;
-        cache.allow_scripts(scripts);
+        cache.resp3 = *resp3;
+        cache.watches.clone_from(watches);
+        cache.tracker = *tracker;
+        cache.is_atomic = is_plain.then_some(false);
+        cache.allow_scripts(scripts.clone());
     }
-    Ok(Layout { protocol: if resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
+    Ok(Layout { protocol: if *resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
 }
 
 /// Runs `SOURCE.WAIT name timeout-ms`, which commits nothing and is never part of a transaction.
@@ -92,9 +103,12 @@ pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, Str
 
 /// Returns the context of the first `TXN.TRACE`, unless it is malformed.
 fn trace_context(commands: &[(u8, Vec<Bytes>)]) -> Option<TraceContext> {
-    let mut all = commands.iter().filter_map(|(_, args)| args.split_first());
-    let (_, args) = all.find(|(name, _)| name.eq_ignore_ascii_case(b"TXN.TRACE"))?;
-    TraceContext::parse(args.first()?)
+    let (_, args) = commands.iter().find(|(_, args)| is_trace(args))?;
+    TraceContext::parse(args.get(1)?)
+}
+
+fn is_trace(args: &[Bytes]) -> bool {
+    args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"TXN.TRACE"))
 }
 
 /// Adds one command to the store that its name selects.
@@ -108,6 +122,7 @@ fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
         b"KV.CHECK" => check(to, rest),
         b"MQ.PRODUCE" => produce(to, rest),
         b"MQ.COMMIT" => commit_offset(to, rest),
+        b"MQ.OFFSET" => read_offset(to, rest),
         b"TXN.ONCE" => once(to, rest),
         b"TXN.ADVANCE" => advance(to, rest),
         // Both read the cursor. `TXN.FORGET` also sets it to 0, which deletes it.
@@ -174,6 +189,7 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
         Some(bytes) if !bytes.is_empty() => Err("NOKEY needs an empty key, and NOVALUE an empty value"),
         _ => Ok(()),
     };
+    let mut id = None;
     while !args.0.is_empty() {
         if args.take("PARTITION") {
             record.partition = Some(args.number("partition")?);
@@ -181,6 +197,8 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
             record.timestamp_ms = Some(args.number("timestamp")?);
         } else if args.take("HEADER") {
             record.headers.push((args.text("header name")?.into(), Some(args.bytes("header value")?)));
+        } else if args.take("ID") {
+            id = Some(args.bytes("id")?);
         } else if args.take("NOKEY") {
             clear(&mut record.key)?;
         } else if args.take("NOVALUE") {
@@ -189,21 +207,33 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
             return Err(args.unexpected());
         }
     }
-    to.push::<triune_mq::internal::Txn>(Branch::Success, triune_mq::internal::Step::Publish(record));
+    if let Some(id) = id {
+        identity::set_identity(&mut record, id);
+    }
+    to.push::<mq::Txn>(Branch::Success, mq::Step::Publish(record));
     Ok(Reply::Record)
 }
 
+/// `MQ.COMMIT group topic partition offset [IF expected]`: with `IF`, the transaction fails at any other offset.
 fn commit_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
-    let consumer_group = args.text("consumer group")?;
-    let topic = args.text("topic")?;
-    let partition = args.number("partition")?;
+    let of = args.group_partition()?;
     let offset = args.number("offset")?;
-    let commit = CommitOffset { consumer_group, topic, partition, offset };
-    to.push::<triune_mq::internal::Txn>(Branch::Success, triune_mq::internal::Step::Commit(commit));
+    if args.take("IF") {
+        // Kafka's clients and `MQ.OFFSET` return a negative number for a missing offset.
+        let expected = if args.take("NONE") { -1 } else { args.number("expected offset")? };
+        let compare = OffsetCompare { of: of.clone(), expected: Some(expected).filter(|offset| *offset >= 0) };
+        to.part::<mq::Txn>().compares.push(compare);
+    }
+    to.push::<mq::Txn>(Branch::Success, of.commit(offset).into());
     Ok(Reply::Ok)
 }
 
-/// `TXN.ONCE id seconds`: the transaction fails if one with this id has committed within that time.
+fn read_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    to.push::<mq::Txn>(Branch::Success, mq::Step::ReadOffset(args.group_partition()?));
+    Ok(Reply::Offset)
+}
+
+/// `TXN.ONCE id seconds`: within that time, a repeat of the transaction gets the first reply and changes nothing.
 fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let name = args.text("id")?;
     let seconds = args.number::<u32>("number of seconds")?;
@@ -212,6 +242,7 @@ fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     }
     // The id is a cursor that must be missing (0), and that is then 1 until it expires.
     let at_most = 0;
+    to.part::<CursorTxn>().once.get_or_insert_with(|| Box::new(Once::without_ids())).ids.push(name.clone());
     Ok(guarded(to, at_most, CursorStep::new(name, Some(1), Some(u64::from(seconds) * 1_000))))
 }
 
@@ -244,11 +275,13 @@ fn cursor(to: &mut Transaction, args: &mut Args<'_>, value: Option<u64>, reply: 
 
 impl Layout {
     /// Encodes one reply for each command. Returns `None` if the results do not match the steps that [`translate`] made.
-    pub(super) fn replies(self, mut committed: Committed, records: Vec<Published>) -> Option<Vec<Bytes>> {
+    pub(super) fn replies(self, mut committed: Committed) -> Option<Vec<Bytes>> {
         let mut kv = committed.take::<Sequence>().into_iter().flat_map(|result| result.responses);
         let mut cache = committed.take::<cache_txn::Txn>().into_iter().flatten();
         let mut cursors = committed.take::<CursorTxn>().into_iter().flatten();
+        let Decided { records, offsets, .. } = committed.take::<mq::Txn>().unwrap_or_default();
         let mut records = records.into_iter();
+        let mut offsets = offsets.into_iter();
 
         let mut encoded = Vec::with_capacity(self.replies.len());
         for reply in self.replies {
@@ -273,6 +306,7 @@ impl Layout {
                     // Kafka also says −1 for an offset that it does not know.
                     out.int(record.offset.unwrap_or(-1));
                 }
+                Reply::Offset => out.int(offsets.next()?),
                 Reply::Advanced => {
                     let _previous = cursors.next()?;
                     out.ok();
@@ -311,6 +345,11 @@ impl Args<'_> {
 
     fn number<T: FromStr>(&mut self, what: &str) -> Result<T, String> {
         self.text(what)?.parse().map_err(|_| format!("the {what} is not an integer or out of range"))
+    }
+
+    fn group_partition(&mut self) -> Result<GroupPartition, String> {
+        let consumer_group = self.text("consumer group")?;
+        Ok(GroupPartition { consumer_group, topic: self.text("topic")?, partition: self.number("partition")? })
     }
 
     /// Skips the next argument if it is this word.

@@ -1,5 +1,6 @@
 //! Both grammars: splitting a transaction by store, and merging the responses.
 
+use bytes::Bytes;
 use triune_cache::internal::store as cache;
 use triune_cache::internal::txn::{Step, StepResult, Test};
 use triune_kv::internal::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
@@ -88,12 +89,14 @@ fn responses_follow_the_steps_of_the_branch_taken() {
         value: Some("cached".into()),
         ..StepResult::default()
     }]);
-    let replies = vec![Reply::of(kv), Reply::of(mq::QueueReply::Txn(Default::default())), Reply::of(cached)];
+    let mut decided = triune_mq::internal::Decided::default();
+    decided.records.push(triune_mq::internal::Published { partition: 0, offset: Some(0) });
+    let replies = vec![Reply::of(cached), Reply::of(kv), Reply::of(mq::QueueReply::Txn(decided))];
     let mut coordinator = coordinator(transaction);
     coordinator.step(NOW, Vec::new());
     let answer = Ok((Default::default(), Reply::Commit { succeeded: false, replies }));
     let Next::Done(Ok(committed)) = coordinator.step(NOW, vec![answer]) else { panic!("not committed") };
-    let merged = layout.merge(committed, vec![Published { partition: 0, offset: Some(0) }]).unwrap();
+    let merged = layout.merge(committed).unwrap();
     let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };
     assert_eq!(
         (&range.kvs[0].key[..], &range.kvs[0].value[..], last),
@@ -147,7 +150,7 @@ fn words(line: &'static str) -> Vec<Bytes> {
 fn translated(lines: &[&'static str]) -> Result<Transaction, String> {
     let mut transaction = Transaction::default();
     let exec = Exec { commands: lines.iter().map(|line| (0, words(line))).collect(), ..Exec::default() };
-    redis::translate(&mut transaction, exec).map(|_| transaction)
+    redis::translate(&mut transaction, &exec).map(|_| transaction)
 }
 
 #[test]
@@ -201,6 +204,10 @@ fn a_malformed_command_is_rejected_with_its_name() {
         "MQ.PRODUCE t k v HEADER name",
         "MQ.PRODUCE t k v TIMESTAMP -1",
         "MQ.COMMIT g t 0 x",
+        "MQ.COMMIT g t 0 1 IF",
+        "MQ.COMMIT g t 0 1 IF any",
+        "MQ.COMMIT g t 0 1 0",
+        "MQ.OFFSET g t x",
         "TXN.ONCE id 0",
         "TXN.ADVANCE c 5 4",
         "TXN.ADVANCE c -1 4",

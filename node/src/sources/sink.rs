@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use triune_cache::internal::Command;
 use triune_cache::internal::acl::Rules;
-use triune_cache::internal::service::Exec;
+use triune_cache::internal::service::{Exec, Executed};
 use triune_cache::internal::store::rules_of;
 use triune_cache::internal::txn::Scripts;
 use triune_listener::login::Logins;
@@ -53,7 +53,7 @@ impl Sink for StoreSink {
         // Only the reader's own guard may fail. A failed guard among the calls would also give `Overtaken`, and the
         // source would retry the batch forever. Triune's SQL functions write no such calls.
         if calls.iter().any(is_guard) {
-            return Outcome::Rejected("a source cannot use KV.CHECK or TXN commands".into());
+            return Outcome::Rejected("a source cannot use KV.CHECK, MQ.COMMIT or TXN commands".into());
         }
 
         let name = Name::new(source.as_bytes());
@@ -67,17 +67,17 @@ impl Sink for StoreSink {
         let exec = Exec { principal: Some(principal), commands, scripts, ..Exec::default() };
         let result = request.stopwatch.time(pin!(self.commits.run_commands(transaction, exec, Origin::Source))).await;
         request.record.outcome = match &result {
-            Ok(Some(_)) => requests::Outcome::Ok,
+            Ok(Executed::Now(_) | Executed::Before(_)) => requests::Outcome::Ok,
             Err(CommitError::Unknown) => requests::Outcome::Unanswered,
-            Ok(None) | Err(_) => requests::Outcome::Failed,
+            Ok(Executed::GuardFailed) | Err(_) => requests::Outcome::Failed,
         };
         // A batch that has certainly failed is retried, or else is kept in the database as rejected.
         for subject in flushes.into_iter().filter(|_| request.record.outcome != requests::Outcome::Failed) {
             self.recorder.audit(AuditKind::Deletion, &Record { subject: Some(subject), ..request.record });
         }
         match result {
-            Ok(Some(replies)) => Outcome::Applied { errors: errors_of(&replies) },
-            Ok(None) => Outcome::Overtaken,
+            Ok(Executed::Now(_) | Executed::Before(_)) => Outcome::Applied,
+            Ok(Executed::GuardFailed) => Outcome::Overtaken,
             Err(CommitError::Rejected(reason) | CommitError::PermissionDenied(reason)) => Outcome::Rejected(reason),
             Err(CommitError::Transient(reason) | CommitError::Unauthenticated(reason)) => Outcome::Failed(reason),
             Err(CommitError::Unknown) => Outcome::Failed("a commit was not confirmed in time".into()),
@@ -97,7 +97,7 @@ impl Sink for StoreSink {
             for key in command.keys(&args) {
                 if rules.is_none_or(|rules| rules.allows(&[b"INVALIDATE", key])) {
                     let args = vec!["INVALIDATE".into(), Bytes::copy_from_slice(key)];
-                    deletions.push(Call { db: call.db, args, invalidates: true, number: call.number });
+                    deletions.push(Call { db: call.db, args, invalidates: true });
                 } else {
                     tracing::warn!(source, "a transaction leaves a stale cache key: the user may not delete it");
                 }
@@ -155,14 +155,8 @@ fn describe_flush(call: &Call) -> Option<Subject> {
 fn is_guard(call: &Call) -> bool {
     let begins_with =
         |name: &Bytes, start: &[u8]| name.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start));
-    call.args.first().is_some_and(|name| begins_with(name, b"KV.CHECK") || begins_with(name, b"TXN."))
-}
-
-/// Returns the index and the text of each reply that is an error. As in `MULTI`, a command that fails, such as on a key
-/// of another type, does not undo the others. A script that fails has made the whole commit fail instead.
-fn errors_of(replies: &[Bytes]) -> Vec<(usize, String)> {
-    let errors = replies.iter().enumerate().filter_map(|(index, reply)| Some((index, reply.strip_prefix(b"-")?)));
-    errors.map(|(index, text)| (index, String::from_utf8_lossy(text.trim_ascii_end()).into_owned())).collect()
+    let starts: [&[u8]; 3] = [b"KV.CHECK", b"MQ.COMMIT", b"TXN."];
+    call.args.first().is_some_and(|name| starts.iter().any(|start| begins_with(name, start)))
 }
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);

@@ -164,7 +164,7 @@ async fn a_record_is_consumed_once_and_a_recreated_topic_starts_over() {
 }
 
 #[tokio::test]
-async fn an_offset_that_moves_back_repeats_no_record_until_it_is_forgotten() {
+async fn a_reset_makes_a_running_consumer_replay() {
     let cluster = start(one_member()).await;
     add_data_group(&cluster).await;
     let db = cluster.client(0).timeout(PATIENCE);
@@ -172,22 +172,25 @@ async fn an_offset_that_moves_back_repeats_no_record_until_it_is_forgotten() {
     let input = db.topic::<u32>("input");
     let process = |record: &Record<u32>| db.txn().consume(record).apply(&stock, Change::Reserve(1));
     db.txn().send_keyed(&input, "key", &0).send_keyed(&input, "key", &1).commit().await.unwrap();
-    for record in take(input.consumer("billing").await.unwrap(), 2).await {
-        process(&record).commit().await.unwrap();
+    let mut consumer = input.consumer("billing").await.unwrap();
+    for _ in 0..2 {
+        process(&consumer.next().await.unwrap().unwrap()).commit().await.unwrap();
     }
 
     let first = CommitOffset { consumer_group: "billing".into(), topic: "input".into(), partition: 0, offset: 0 };
     let mut reset = Transaction::default();
     reset.push::<triune_mq::internal::Txn>(Branch::Success, first.into());
     reset.commit(cluster.member_client(0), None).await.unwrap();
-    let records = take(input.consumer("billing").await.unwrap(), 2).await;
-    assert!(matches!(failed_guard(process(&records[0])).await, FailedGuard::Consume { next_offset: 2, .. }));
+    db.txn().send_keyed(&input, "key", &2).commit().await.unwrap();
+    let stale = consumer.next().await.unwrap().unwrap();
+    assert!(matches!(failed_guard(process(&stale)).await, FailedGuard::Consume { next_offset: 0, .. }));
 
-    db.forget_consumed(&records[0]).await.unwrap();
-    for record in records {
-        process(&record).commit().await.unwrap();
+    for offset in 0..3 {
+        let record = consumer.next().await.unwrap().unwrap();
+        assert_eq!((record.offset(), process(&record).commit().await.unwrap()), (offset, Outcome::Committed));
     }
-    assert_eq!(stock.read(()).await.unwrap(), UNITS - 4);
+    assert_eq!(stock.read(()).await.unwrap(), UNITS - 5);
+    drop((stale, consumer));
     cluster.stop().await;
 }
 

@@ -87,7 +87,7 @@ fn step(coordinator: &mut Coordinator, seconds: u64, answers: Vec<Result<CacheRe
 }
 
 fn vote() -> Result<CacheReply, RequestError> {
-    Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: Vec::new() }))
+    Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: Vec::new(), results: None }))
 }
 
 fn calls(next: Next) -> Vec<Call> {

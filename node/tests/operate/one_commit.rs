@@ -76,7 +76,8 @@ fn a_consumer_transforms_and_writes_exactly_once() {
     assert_eq!(row.unwrap().unwrap(), b"4");
     let [invoice] = &records(&cluster, "invoices")[..] else { panic!("not exactly one invoice") };
     assert_eq!((&invoice.key, &invoice.value), (&Some("42".into()), &Some("paid".into())));
-    assert_eq!(invoice.headers, [("type".into(), Some("Created".into()))]);
+    assert_eq!(invoice.headers[..1], [("type".into(), Some("Created".into()))]);
+    assert_eq!(invoice.headers[1].0, "triune-id");
     let offsets = kafka(&cluster).call(&OffsetFetchRequest { group_id: "billing".into(), ..Default::default() });
     assert_eq!(offsets.topics[0].partitions[0].committed_offset, 20);
 

@@ -159,7 +159,7 @@ fn member_hunts() -> impl Iterator<Item = Hunt> {
             Mutant::ReplicaIdReused | Mutant::EraseBeforeDurable => {
                 Symptom::Contains("has returned after it was erased")
             }
-            Mutant::DecisionForgottenEarly => Symptom::StartsWith("across groups"),
+            Mutant::DecisionForgottenEarly | Mutant::HalfCommit => Symptom::StartsWith("across groups"),
             Mutant::NoReceipts => Symptom::Contains("twice"),
             Mutant::BackupWithoutFreeze => Symptom::StartsWith("restored on"),
             Mutant::NoStamps => Symptom::StartsWith("Kafka transaction"),

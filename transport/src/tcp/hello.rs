@@ -25,7 +25,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// rolling upgrade.
 ///
 /// It does not cover the messages inside the frames. The application sends a new one only when all peers understand it.
-pub const PROTOCOL_VERSION: u16 = 17;
+pub const PROTOCOL_VERSION: u16 = 18;
 /// The size limit of the application's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.
@@ -178,7 +178,9 @@ pub enum HelloError {
     #[error("the other end uses TLS, but this member does not")]
     Tls,
     /// The other end uses another version of the protocol.
-    #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; its build cannot join this cluster")]
+    #[error(
+        "the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; stop all members, and start them with one build"
+    )]
     Version { theirs: u16 },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
     #[error("a handshake message of {0} bytes exceeds the limit of {HELLO_BODY_BYTES_MAX}")]

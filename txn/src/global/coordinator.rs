@@ -28,7 +28,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::decisions::{Decide, DecisionOp, Veto};
 use super::voter::{Prepare, RetryReason, Shares, Splitter, Vote};
-use super::{Branch, Committed, Error, Options, Transaction};
+use super::{Branch, Committed, CursorTxn, Error, Options, Transaction};
 
 /// Commits one [`Transaction`]. [`Transaction::commit`] runs it against a member, and a simulator can do the same.
 #[derive(Debug)]
@@ -268,6 +268,9 @@ impl Coordinator {
             let home_share = shares.groups().contains(home).then(|| shares.op(*home, None));
             ops.splice(at..=at, home_share);
             if !votes.is_empty() {
+                if let Some(once) = ops.iter_mut().find_map(|op| op.get_mut::<CursorTxn>()?.once.as_mut()) {
+                    once.elsewhere = shares.keep(votes);
+                }
                 ops.push(DecisionOp::Decide(Decide::new(prepare.id, prepare.deadline_ms, votes)).into());
             }
         }
@@ -402,7 +405,7 @@ impl Coordinator {
 
     fn done(&mut self, Decided { header, branch, replies, .. }: Decided) -> Next {
         let replies = mem::take(&mut self.kinds).into_iter().zip(replies).collect();
-        Next::Done(Ok(Committed { header, branch, replies }))
+        Next::Done(Ok(Committed { header, branch, is_repeat: false, replies }))
     }
 
     /// Returns a write that runs with the client's permissions.

@@ -3,9 +3,9 @@
 //! The counters are a store of the member, in group 0. To apply a transaction, the member calls `compares_hold`, then
 //! `check` for the selected branch, and then `execute`, which cannot fail.
 //!
-//! A consumer keeps its position in a cursor, and guards each commit with "the cursor is at most where I began". An
-//! idempotency key is a cursor that goes from 0 to 1 and expires. Unlike a key of the key-value store, a cursor has no
-//! history and needs no lease.
+//! A reader of an outside system keeps its position in a cursor, and guards each commit with "the cursor is at most
+//! where I began". An idempotency key is a cursor that goes from 0 to 1 and expires, and `once.rs` adds the reply to it.
+//! Unlike a key of the key-value store, a cursor has no history and needs no lease.
 //!
 //! 1. A cursor that is missing or has expired is 0.
 //! 2. Expiry depends only on log time, so all members agree on it. Each operation removes some expired cursors.
@@ -25,22 +25,24 @@ use prost::Message;
 use triune_member::api::{Reply, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Admission, Body, Capabilities, CommandError, Context, Deferrable, Diagnostics, Engine, Failure, Op, Operation,
-    Origin, Outcome, Payload, Permissions, Preconditions, Properties, Resources, Rng, Setup, StateError, Step, Ticket,
-    Weight,
+    Admission, Body, Capabilities, CommandError, Context, Deferrable, Diagnostics, Engine, Failure, KeptReplies, Op,
+    Operation, Origin, Outcome, Payload, Permissions, Preconditions, Properties, Resources, Rng, Setup, StateError,
+    Step, Ticket, Weight,
 };
 use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use super::{Branch, Participant, limits};
+use super::once::{KeptReply, Once, ReplyTable, UsedId};
+use super::{Branch, Order, Participant, limits};
 
-/// Reads the value of one cursor.
+/// A read of the cursors. `now_ms` is the log time against which their expiry is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CursorQuery {
-    /// The name that transactions use for the cursor.
-    pub name: String,
-    /// The log time against which its expiry is checked.
-    pub now_ms: u64,
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum CursorQuery {
+    /// Returns the value of one cursor.
+    Value { name: String, now_ms: u64 },
+    /// Fails with [`UsedId`] as a transaction with this request would. It needs all permissions.
+    Unused { request: Once, now_ms: u64 },
 }
 
 /// The cursors' part of a transaction. Its result is the value of each step's cursor just before the step.
@@ -53,6 +55,9 @@ pub struct CursorTxn {
     success: Vec<CursorStep>,
     #[prost(message, repeated, tag = "3")]
     failure: Vec<CursorStep>,
+    /// Set if a repeat must get the first reply. The success branch must set its ids.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub once: Option<Box<Once>>,
 }
 
 /// A compare that is true if a cursor has not passed a value.
@@ -92,6 +97,7 @@ pub struct Cursors {
     deadlines: Deadlines,
     /// The evictable cursors. All have the same TTL, so the oldest is first.
     evictable: Deadlines,
+    replies: ReplyTable,
     /// The sum of [`cost`] over all cursors.
     bytes: u64,
     bytes_max: u64,
@@ -103,7 +109,7 @@ pub struct Cursors {
 
 type Deadlines = BTreeSet<(u64, Arc<str>)>;
 
-/// A row of [`TABLE`], under the cursor's name.
+/// A row of [`TABLE`], under the cursor's name. The fields of a [`KeptReply`] may follow.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Cursor {
     #[prost(uint64, tag = "1")]
@@ -112,6 +118,9 @@ struct Cursor {
     deadline_ms: Option<u64>,
     #[prost(bool, tag = "3")]
     is_evictable: bool,
+    /// The [`Once::fingerprint`] of the request whose id this is.
+    #[prost(fixed64, optional, tag = "4")]
+    fingerprint: Option<u64>,
 }
 
 impl Engine for Cursors {
@@ -132,8 +141,14 @@ impl Engine for Cursors {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
         let mut corruption = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
-            match (str::from_utf8(key), Cursor::decode(row)) {
-                (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
+            match (str::from_utf8(key), Cursor::decode(row), KeptReply::decode(row)) {
+                (Ok(name), Ok(cursor), Ok(reply)) => {
+                    let name: Arc<str> = name.into();
+                    if reply.replies.is_some() {
+                        cursors.replies.insert(Arc::clone(&name), &reply);
+                    }
+                    cursors.insert(name, cursor);
+                }
                 _ => corruption = Some(StateError::Invalid(format!("cursor \"{}\" is corrupt", key.escape_ascii()))),
             }
             corruption.is_none()
@@ -155,22 +170,33 @@ impl Engine for Cursors {
         for name in self.removable(steps, now_ms) {
             self.remove(&name);
         }
-        Ok(Step::Done(steps.iter().map(|step| self.run(step, now_ms)).collect()))
+        let once = txn.once.as_deref().filter(|_| branch.is_success());
+        let ids = BTreeSet::from_iter(once.iter().flat_map(|once| &once.ids));
+        let fingerprint_of = |step: &CursorStep| once.filter(|_| ids.contains(&step.name)).map(|once| once.fingerprint);
+        let values = steps.iter().map(|step| self.run(step, fingerprint_of(step), now_ms)).collect();
+        if let Some(once) = once {
+            self.keep_reply(once, &values, now_ms);
+        }
+        self.drop_excess_replies();
+        Ok(Step::Done(values))
     }
 
-    fn read(
-        &mut self,
-        _: &mut Context<Self>,
-        _: Ticket,
-        CursorQuery { name, now_ms }: CursorQuery,
-    ) -> Deferrable<Vec<u64>> {
-        Ok(Some(vec![self.value(&name, now_ms)]))
+    fn encode_reply(values: &Vec<u64>, bytes_max: usize) -> Option<Bytes> {
+        KeptReplies::encode_within(&KeptValues(values.clone()), bytes_max)
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: CursorQuery) -> Deferrable<Vec<u64>> {
+        Ok(Some(match query {
+            CursorQuery::Value { name, now_ms } => vec![self.value(&name, now_ms)],
+            CursorQuery::Unused { request, now_ms } => self.check_ids(&request, now_ms).map(|()| Vec::new())?,
+        }))
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         for name in mem::take(&mut self.changed) {
-            let row = self.cursors.get(&name).copied();
-            batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row.map(|row| row.encode_to_vec().into())));
+            let reply = self.replies.get(&name).unwrap_or_default();
+            let row = self.cursors.get(&name).map(|cursor| [&cursor.encode_to_vec(), reply].concat().into());
+            batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row));
         }
     }
 
@@ -191,13 +217,16 @@ impl Permissions for Cursors {
         txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
     }
 
-    fn may_read(&self, account: &Account, CursorQuery { name, .. }: &CursorQuery) -> bool {
-        account.allows(Access::Read, Resource::Named(NAMESPACE, name))
+    fn may_read(&self, account: &Account, query: &CursorQuery) -> bool {
+        matches!(query, CursorQuery::Value { name, .. } if account.allows(Access::Read, Resource::Named(NAMESPACE, name)))
     }
 }
 
 impl Preconditions for Cursors {
     fn compares_hold(&self, origin: &Origin, txn: &CursorTxn) -> Result<bool, Failure> {
+        if let Some(once) = &txn.once {
+            self.check_ids(once, origin.stamp_ms)?;
+        }
         Ok(txn.guards.iter().all(|guard| self.value(&guard.name, origin.stamp_ms) <= guard.at_most))
     }
 
@@ -238,13 +267,51 @@ impl Diagnostics for Cursors {
 }
 
 impl Cursors {
+    fn live(&self, name: &str, now_ms: u64) -> Option<&Cursor> {
+        self.cursors.get(name).filter(|cursor| cursor.deadline_ms.is_none_or(|at_ms| at_ms > now_ms))
+    }
+
     fn value(&self, name: &str, now_ms: u64) -> u64 {
-        let is_live = |cursor: &&Cursor| cursor.deadline_ms.is_none_or(|at_ms| at_ms > now_ms);
-        self.cursors.get(name).filter(is_live).map_or(0, |cursor| cursor.value)
+        self.live(name, now_ms).map_or(0, |cursor| cursor.value)
+    }
+
+    /// Rejects a request if one of its ids is in use.
+    fn check_ids(&self, once: &Once, now_ms: u64) -> Result<(), RequestError> {
+        let Some((id, cursor)) = once.ids.iter().find_map(|id| Some((id, self.live(id, now_ms)?))) else {
+            return Ok(());
+        };
+        if cursor.fingerprint.is_some_and(|fingerprint| fingerprint != once.fingerprint) {
+            return Err(RequestError::own(UsedId::OtherRequest));
+        }
+        let reply = self.replies.get(id).and_then(|encoded| KeptReply::decode(encoded).ok());
+        let reply = reply.filter(|reply| reply.format == once.reply_format);
+        Err(RequestError::own(reply.map_or(UsedId::ReplyDropped, UsedId::Repeat)))
+    }
+
+    /// Stores the replies of all parts with the request's first id. `values` is the reply of this store.
+    fn keep_reply(&mut self, once: &Once, values: &Vec<u64>, now_ms: u64) {
+        // A later step may have deleted the id.
+        if let Some((id, _)) = once.ids.first().and_then(|id| self.cursors.get_key_value(id.as_str()))
+            && let Some(elsewhere) = once.elsewhere.clone()
+            && let Some(replies) = once.replies.clone().and_then(|others| others.with::<Self>(values))
+        {
+            let reply = KeptReply { replies: Some(replies), elsewhere, format: once.reply_format, kept_at_ms: now_ms };
+            self.replies.insert(Arc::clone(id), &reply);
+        }
+    }
+
+    /// Drops the oldest replies until they fit into the memory that the cursors leave free.
+    fn drop_excess_replies(&mut self) {
+        for _ in 0..DROPPED_REPLIES_MAX {
+            let is_over = self.bytes + self.replies.bytes() > self.bytes_max;
+            let Some(id) = self.replies.oldest().filter(|_| is_over) else { return };
+            self.replies.remove(&id);
+            self.changed.insert(id);
+        }
     }
 
     /// Applies one step, and returns the value that the cursor had before.
-    fn run(&mut self, step: &CursorStep, now_ms: u64) -> u64 {
+    fn run(&mut self, step: &CursorStep, fingerprint: Option<u64>, now_ms: u64) -> u64 {
         let before = self.value(&step.name, now_ms);
         if let Some(value) = step.value {
             self.remove(&step.name);
@@ -252,7 +319,7 @@ impl Cursors {
                 let name: Arc<str> = step.name.as_str().into();
                 let deadline_ms = step.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
                 self.changed.insert(Arc::clone(&name));
-                self.insert(name, Cursor { value, deadline_ms, is_evictable: step.is_evictable });
+                self.insert(name, Cursor { value, deadline_ms, is_evictable: step.is_evictable, fingerprint });
             }
         }
         before
@@ -269,6 +336,7 @@ impl Cursors {
 
     fn remove(&mut self, name: &str) {
         let Some((name, cursor)) = self.cursors.remove_entry(name) else { return };
+        self.replies.remove(&name);
         self.bytes -= cost(&name);
         self.digest ^= cursor.hash(&name);
         if let Some(at_ms) = cursor.deadline_ms {
@@ -306,7 +374,8 @@ impl Cursors {
 impl Cursor {
     fn hash(self, name: &str) -> u64 {
         let seed = u64::from(crc32c::crc32c(name.as_bytes()));
-        [self.value, self.deadline_ms.unwrap_or(0)].into_iter().fold(seed, |hash, word| Rng::new(hash ^ word).draw())
+        let words = [self.value, self.deadline_ms.unwrap_or(0)].into_iter().chain(self.fingerprint);
+        words.fold(seed, |hash, word| Rng::new(hash ^ word).draw())
     }
 }
 
@@ -365,11 +434,17 @@ impl Operation for CursorTxn {
         let adds = self.success.iter().chain(&self.failure).any(CursorStep::stores_cursor);
         if adds { Weight::Growing } else { Weight::Neutral }
     }
+
+    fn keeps_replies(&mut self) -> Option<&mut Option<KeptReplies>> {
+        self.once.as_mut().map(|once| &mut once.replies)
+    }
 }
 
 impl Participant for CursorTxn {
     type Step = CursorStep;
     type Results = Vec<u64>;
+
+    const ORDER: Order = Order::Last;
 
     fn steps(&mut self, branch: Branch) -> &mut Vec<CursorStep> {
         match branch {
@@ -385,7 +460,15 @@ impl Participant for CursorTxn {
     fn results(reply: Reply) -> Option<Vec<u64>> {
         reply.downcast()
     }
+
+    fn recall(kept: &KeptReplies, _: &Bytes) -> Option<Reply> {
+        kept.get::<Cursors, _>().map(|KeptValues(values)| Reply::of(values))
+    }
 }
+
+/// The reply to a [`CursorTxn`], as it is kept.
+#[derive(Message)]
+struct KeptValues(#[prost(uint64, repeated, tag = "1")] Vec<u64>);
 
 /// The memory of one cursor, with its share of both trees.
 const fn cost(name: &str) -> u64 {
@@ -397,6 +480,8 @@ const TXN: u32 = 130;
 const TABLE: Table = Table(40);
 const NAMESPACE: &str = "cursor";
 const NAME_BYTES_MAX: usize = 512;
+/// One operation drops at most this many replies, which is more than it needs for its own.
+const DROPPED_REPLIES_MAX: usize = 2_048;
 // These two decide the result of an entry, so they are part of the log's format.
 const KEY_TTL_MS: u64 = 86_400_000;
 const KEY_AGE_MS_MIN: u64 = 60_000;
@@ -404,106 +489,4 @@ const FULL: &str =
     "the cursors are at their limit; use shorter expiries, delete some, or raise the limit txn.cursors_bytes_max";
 
 #[cfg(test)]
-mod tests {
-    use triune_member::api::CommandId;
-    use triune_member::store::conformance;
-    use triune_storage::MemStore;
-    use triune_transport::Nanos;
-
-    use super::*;
-
-    fn once(name: &str, ttl_ms: u64) -> CursorTxn {
-        CursorTxn {
-            guards: vec![CursorGuard { name: name.into(), at_most: 0 }],
-            success: vec![CursorStep::new(name.into(), Some(1), Some(ttl_ms))],
-            failure: Vec::new(),
-        }
-    }
-
-    /// Returns whether the guard held, or `None` if the operation was rejected.
-    fn apply(cursors: &mut Cursors, stamp_ms: u64, txn: CursorTxn) -> Option<bool> {
-        let command = CommandId { session: 1, seq: 1 };
-        let origin = Origin { index: Index(1), stamp_ms, seed: 0, command, ticket: None };
-        let outcome = cursors.apply(&mut Context::new(Nanos::ZERO), &origin, txn).ok();
-        cursors.check_invariants();
-        outcome.map(|step| step == Step::Done(vec![0]))
-    }
-
-    #[test]
-    fn an_idempotency_key_passes_once_until_it_expires() {
-        let cursors = &mut Cursors { bytes_max: u64::MAX, ..Cursors::default() };
-        assert_eq!([0, 99, 100].map(|at_ms| apply(cursors, at_ms, once("a", 100))), [true, false, true].map(Some));
-    }
-
-    #[test]
-    fn a_full_store_rejects_new_cursors_only_until_one_expires() {
-        let cursors = &mut Cursors { bytes_max: cost("a"), ..Cursors::default() };
-        let outcomes = [(0, "a"), (1, "b"), (2, "a"), (10, "b")].map(|(ms, name)| apply(cursors, ms, once(name, 10)));
-        assert_eq!(outcomes, [Some(true), None, Some(false), Some(true)]);
-        let two = CursorTxn { success: [once("c", 1).success, once("d", 1).success].concat(), ..once("c", 1) };
-        assert_eq!((apply(cursors, 20, two), cursors.cursors.len()), (None, 1));
-    }
-
-    fn evictable(number: u64) -> CursorTxn {
-        let name = format!("{number:04}");
-        CursorTxn { success: vec![CursorStep::evictable_key(name.clone())], ..once(&name, 1) }
-    }
-
-    #[test]
-    fn a_steady_stream_of_evictable_keys_leaves_half_of_the_store_to_others() {
-        let cursors = &mut Cursors { bytes_max: 20 * cost("0000"), ..Cursors::default() };
-        assert_eq!(apply(cursors, 0, once("kept", KEY_TTL_MS)), Some(true));
-        for number in 0..100 {
-            assert_eq!(apply(cursors, number * 10_000, evictable(number)), Some(true));
-        }
-        assert_eq!(cursors.cursors.len(), 11);
-        for repeat in [evictable(90), evictable(90), once("kept", 1)] {
-            assert_eq!(apply(cursors, 1_000_000, repeat), Some(false));
-        }
-        assert_eq!(apply(cursors, 2 * KEY_TTL_MS, evictable(99)), Some(true));
-        assert_eq!(cursors.cursors.len(), 1);
-    }
-
-    #[test]
-    fn a_full_store_evicts_no_key_before_its_minimum_retention() {
-        let cursors = &mut Cursors { bytes_max: cost("0000"), ..Cursors::default() };
-        assert_eq!(apply(cursors, 0, evictable(0)), Some(true));
-        assert_eq!(apply(cursors, KEY_AGE_MS_MIN - 1, evictable(1)), None);
-        assert_eq!(apply(cursors, KEY_AGE_MS_MIN, evictable(1)), Some(true));
-    }
-
-    /// The conformance suite never fills the store, and its time stays below the minimum retention.
-    #[test]
-    fn a_replica_that_is_loaded_from_its_rows_evicts_the_same_keys() {
-        let bytes_max = 20 * cost("0000");
-        let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
-        let mut running = Cursors { bytes_max, ..Cursors::default() };
-        for number in 0..40 {
-            let mut loaded = Cursors { bytes_max, ..Cursors::load(&rows).unwrap() };
-            for replica in [&mut running, &mut loaded] {
-                assert_eq!(apply(replica, number * 10_000, evictable(number)), Some(true));
-            }
-            assert_eq!(loaded.cursors, running.cursors);
-            let mut batch = StoreBatch::default();
-            loaded.take_rows(Index(number), &mut batch);
-            rows.commit(batch).unwrap();
-        }
-    }
-
-    #[test]
-    fn the_cursors_conform() {
-        let draw = |rng: &mut Rng| {
-            let mut below = |bound| rng.draw() % bound;
-            let mut step = || CursorStep {
-                name: below(3).to_string(),
-                value: below(5).checked_sub(1),
-                ttl_ms: below(20).checked_sub(5),
-                is_evictable: below(2) == 0,
-            };
-            let success = vec![step(), step()];
-            let failure = vec![step()];
-            CursorTxn { guards: vec![CursorGuard { name: below(3).to_string(), at_most: below(3) }], success, failure }
-        };
-        conformance::run::<Cursors>(draw, &[0, 1, 2].map(|name| CursorQuery { name: name.to_string(), now_ms: 0 }));
-    }
-}
+mod tests;

@@ -18,7 +18,11 @@
 //! ```
 //! The stores of one group share a log, so they need no protocol. The entry is the decision. Each member asks every
 //! store for its vote when it applies the entry, and all get the same votes. If one store rejects its branch, none
-//! changes.
+//! changes. A store that must run its steps to find their errors goes [first](Order::First), and rejects while it runs.
+//!
+//! # Retries
+//! A transaction can have an id: see [`Once`]. Its entry then stores the replies of all parts with that id, and a
+//! repeat gets them from there.
 //!
 //! # Across groups: two-phase commit
 //! All parts run in group 0, except that of a store with a [`Splitter`]: the cache. If it has keys in other groups,
@@ -62,6 +66,7 @@ mod coordinator;
 mod cursors;
 mod decisions;
 pub mod limits;
+mod once;
 mod plain;
 mod shell;
 mod voter;
@@ -71,9 +76,10 @@ use std::fmt;
 use std::future::ready;
 use std::pin::Pin;
 
+use bytes::Bytes;
 use triune_member::api::{Header, Reply, RequestError, WaitPolicy};
 pub use triune_member::store::Branch;
-use triune_member::store::Op;
+use triune_member::store::{KeptReplies, Op};
 use triune_member::users::Principal;
 use triune_member::{ErrorKind, MemberClient};
 
@@ -81,6 +87,7 @@ use triune_member::{ErrorKind, MemberClient};
 pub use self::coordinator::{Coordinator, Next, Now, is_for_data_group};
 pub use self::cursors::{CursorGuard, CursorQuery, CursorStep, CursorTxn, Cursors};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
+pub use self::once::{KeptReply, Once, Recall, UsedId};
 pub use self::voter::{ForwardedCall, Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
 
 /// One store's part of a transaction. The default has no compares and no steps.
@@ -92,6 +99,9 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
 
     /// Set for a store whose keys can be in any group. A transaction can have one such part.
     const SPLITTER: Option<&'static dyn Splitter> = None;
+
+    /// Where the part runs among the others.
+    const ORDER: Order = Order::Middle;
 
     /// Whether this member knows that keys of the part can be outside group 0. If not, the transaction first tries without
     /// locating them. Only a part with a [splitter](Self::SPLITTER) can return true.
@@ -106,6 +116,12 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     /// Returns `None` if `reply` does not belong to that operation.
     fn results(reply: Reply) -> Option<Self::Results>;
 
+    /// Rebuilds the reply that [`Engine::encode_reply`](triune_member::store::Engine::encode_reply) has encoded.
+    /// `elsewhere` is the result of [`Shares::keep`], or empty if the transaction needed no other group.
+    fn recall(_kept: &KeptReplies, _elsewhere: &Bytes) -> Option<Reply> {
+        None
+    }
+
     /// Runs once before anything is proposed. The store fills in this member's settings, and checks the limits that
     /// the deciding entry cannot see. An error rejects the transaction.
     fn before_commit(&mut self, _: &MemberClient) -> impl Future<Output = Result<(), RequestError>> + Send {
@@ -119,10 +135,21 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     }
 }
 
+/// The place of a part in its entry. Parts with the same place run in the order of their first use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Order {
+    /// The part may still reject the transaction while it runs. Only one part can be first.
+    First,
+    /// The part has no such need.
+    Middle,
+    /// The part keeps the replies of the others.
+    Last,
+}
+
 /// Compares and steps for any number of stores.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// The parts in the order of their first use, which is the order in which they run.
+    /// The parts in the order in which they run.
     parts: Vec<Box<dyn AnyPart>>,
 }
 
@@ -133,8 +160,9 @@ impl Transaction {
         let at = match found {
             Some(at) => at,
             None => {
-                self.parts.push(Box::new(P::default()));
-                self.parts.len() - 1
+                let at = self.parts.partition_point(|part| part.order() <= P::ORDER);
+                self.parts.insert(at, Box::new(P::default()));
+                at
             }
         };
         let part = self.parts.get_mut(at).and_then(|part| (&mut **part as &mut dyn Any).downcast_mut());
@@ -204,6 +232,9 @@ pub struct Committed {
     pub header: Header,
     /// The branch that all stores took.
     pub branch: Branch,
+    /// Whether an earlier transaction with the same [id](Once) has committed, and these are its results. The header is
+    /// then empty.
+    pub is_repeat: bool,
     replies: Vec<(TypeId, Reply)>,
 }
 
@@ -218,21 +249,31 @@ impl Committed {
 /// The object-safe part of [`Participant`].
 trait AnyPart: Any + fmt::Debug + Send {
     fn kind(&self) -> TypeId;
+    fn order(&self) -> Order;
     fn splitter(&self) -> Option<&'static dyn Splitter>;
     fn is_spread(&self, member_client: &MemberClient) -> bool;
     fn into_op(self: Box<Self>) -> Op;
     fn before_commit<'a>(&'a mut self, member_client: &'a MemberClient) -> Hook<'a, ()>;
-    /// Returns a function, because the commit consumes the part.
-    fn after_commit(&self) -> AfterCommit;
+    fn hooks(&self) -> Hooks;
 }
 
 type Hook<'a, T> = Pin<Box<dyn Future<Output = Result<T, RequestError>> + Send + 'a>>;
 
-struct AfterCommit(for<'a> fn(Reply, &'a MemberClient) -> Hook<'a, Reply>);
+/// The functions of a part that are needed after the commit has consumed it.
+#[derive(Debug)]
+struct Hooks {
+    kind: TypeId,
+    recall: fn(&KeptReplies, &Bytes) -> Option<Reply>,
+    after_commit: for<'a> fn(Reply, &'a MemberClient) -> Hook<'a, Reply>,
+}
 
 impl<P: Participant> AnyPart for P {
     fn kind(&self) -> TypeId {
         TypeId::of::<P>()
+    }
+
+    fn order(&self) -> Order {
+        P::ORDER
     }
 
     fn splitter(&self) -> Option<&'static dyn Splitter> {
@@ -251,7 +292,11 @@ impl<P: Participant> AnyPart for P {
         Box::pin(Participant::before_commit(self, member_client))
     }
 
-    fn after_commit(&self) -> AfterCommit {
-        AfterCommit(|reply, member_client| Box::pin(<P as Participant>::after_commit(reply, member_client)))
+    fn hooks(&self) -> Hooks {
+        Hooks {
+            kind: TypeId::of::<P>(),
+            recall: P::recall,
+            after_commit: |reply, member_client| Box::pin(P::after_commit(reply, member_client)),
+        }
     }
 }

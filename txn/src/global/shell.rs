@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
-use triune_member::api::{Reply, RequestError, WaitPolicy};
-
+use triune_member::api::{Call, Reply, RequestError, WaitPolicy};
 use triune_member::users::Principal;
 use triune_member::{DisconnectSignal, MemberClient, PendingCall, Stopwatch};
 
 use super::coordinator::{Coordinator, Next, Now, is_for_data_group};
-use super::{AfterCommit, Committed, Error, ForwardedCall, Options, Splitter, Transaction};
+use super::{
+    Committed, CursorQuery, CursorTxn, Cursors, Error, ForwardedCall, Once, Options, Recall, Splitter, Transaction,
+    UsedId,
+};
 
 impl Transaction {
     /// Commits the transaction with the permissions of `principal`, or with all permissions. Returns once every client
@@ -39,25 +41,31 @@ impl Transaction {
     ///
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
-    pub async fn commit_with(
-        mut self,
-        member_client: &Arc<MemberClient>,
-        mut options: Options,
-    ) -> Result<Committed, Error> {
+    pub async fn commit_with(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
+        let recall = Recall::of(&self);
+        let once = self.get::<CursorTxn>().and_then(|cursors| cursors.once.clone());
+        let mut committed = match (self.try_commit(member_client, options).await, once) {
+            (Err(Error::Rejected(rejection)), Some(once)) => {
+                let rejection = prefer_used_id(member_client, *once, rejection).await?;
+                recall.outcome(&rejection).ok_or(Error::Rejected(rejection))?
+            }
+            (result, _) => result?,
+        };
+        // The transaction is committed, so whatever fails from here on must not look like a rejection.
+        for (kind, reply) in mem::take(&mut committed.replies) {
+            let part = recall.0.iter().find(|part| part.kind == kind).expect("a reply belongs to a part");
+            committed.replies.push((kind, (part.after_commit)(reply, member_client).await.map_err(Error::Unknown)?));
+        }
+        Ok(committed)
+    }
+
+    async fn try_commit(mut self, member_client: &Arc<MemberClient>, mut options: Options) -> Result<Committed, Error> {
         let began = Instant::now();
         let time_max = options.wait.timeout.map_or(Duration::MAX, Duration::from);
         let checked = timeout(time_max, self.check_parts(member_client)).await;
         checked.unwrap_or(Err(RequestError::NeverProposed)).map_err(Error::Rejected)?;
         options.wait.timeout = options.wait.timeout.map(|total| total.since(began.elapsed().into()));
-
-        let hooks = Vec::from_iter(self.parts.iter().map(|part| part.after_commit()));
-        let mut committed = self.coordinate(member_client, options).await?;
-        // The transaction is committed, so whatever fails from here on must not look like a rejection.
-        for ((kind, reply), AfterCommit(hook)) in mem::take(&mut committed.replies).into_iter().zip(hooks) {
-            let reply = hook(reply, member_client).await.map_err(Error::Unknown)?;
-            committed.replies.push((kind, reply));
-        }
-        Ok(committed)
+        self.coordinate(member_client, options).await
     }
 
     async fn check_parts(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {
@@ -86,6 +94,27 @@ impl Transaction {
         let (result, stopwatch) = result.await.map_err(|_| Error::Unknown(RequestError::Ended))?;
         stopwatch.make_current();
         result
+    }
+}
+
+/// Replaces `rejection` by a [`UsedId`] if the request has committed before.
+///
+/// A full disk, for example, rejects a repeat before its id is checked. Its client would conclude that nothing has changed.
+async fn prefer_used_id(
+    member_client: &MemberClient,
+    request: Once,
+    rejection: RequestError,
+) -> Result<RequestError, Error> {
+    if matches!(rejection, RequestError::Denied(_) | RequestError::Auth(_)) || rejection.as_own::<UsedId>().is_some() {
+        return Ok(rejection);
+    }
+    let query = CursorQuery::Unused { request, now_ms: member_client.clock.now().log_ms };
+    let Err(found) = member_client.execute(Call::read::<Cursors>(query)).await else { return Ok(rejection) };
+    match found.as_own() {
+        Some(UsedId::Repeat(_) | UsedId::ReplyDropped) => Ok(found),
+        // The user's permission for the id may not have been checked.
+        Some(UsedId::OtherRequest) => Ok(rejection),
+        None => Err(Error::Unknown(RequestError::Unknown)),
     }
 }
 

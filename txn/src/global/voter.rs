@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 
+use bytes::Bytes;
 use triune_member::MemberClient;
 use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::{LeaderState, Op};
@@ -43,6 +44,9 @@ pub trait Shares: fmt::Debug + Send {
     fn vote(&self, reply: Reply) -> Option<Vote>;
     /// Returns the operation of [`Voter::finish`]. Its reply has the branch's results, even if recovery ran it first.
     fn finish(&self, id: u64, outcome: Option<Branch>) -> Op;
+    /// Encodes what [`Participant::recall`](super::Participant::recall) needs besides the reply of the deciding group.
+    /// Returns `None` if a vote lacks its results, or if they are too large.
+    fn keep(&self, votes: &BTreeMap<GroupId, Vote>) -> Option<Bytes>;
     /// Joins the groups' replies into the one that a single group would have given. `None` if one has no results.
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply>;
 }
@@ -86,6 +90,8 @@ pub struct Vote {
     pub compares_hold: bool,
     /// The branches that cannot run, each with the reason.
     pub vetoes: Vec<(Branch, RequestError)>,
+    /// The encoded reply that the success branch will give, if the group knows it and it is small enough to keep.
+    pub results: Option<Bytes>,
 }
 
 /// A transaction that a group has prepared.

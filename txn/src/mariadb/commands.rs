@@ -5,32 +5,35 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::source::Call;
+use crate::source::{Call, TxnId};
 
-/// Returns one call for each command, numbered from 0. Records get the timestamp `called_ms`.
-pub(super) fn decode(commands: &[u8], called_ms: i64) -> Vec<Call> {
+/// Returns one call for each command. Records get the timestamp `called_ms`, and an identity made from `row`.
+pub(super) fn decode(commands: &[u8], row: TxnId, called_ms: i64) -> Vec<Call> {
     let commands = serde_json::from_slice::<Vec<Vec<&RawValue>>>(commands).ok();
     let calls = commands.and_then(|commands| {
-        commands.iter().zip(0..).map(|(command, number)| call(command, number, called_ms)).collect::<Option<Vec<_>>>()
+        commands
+            .iter()
+            .zip(0..)
+            .map(|(command, number)| call(command, TxnId(row.0 ^ number), called_ms))
+            .collect::<Option<Vec<_>>>()
     });
     // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source
     // continues.
-    calls.unwrap_or_else(|| {
-        vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false, number: 0 }]
-    })
+    calls.unwrap_or_else(|| vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false }])
 }
 
 /// Decodes one command. A number before its name selects the cache's database.
-fn call(command: &[&RawValue], number: i64, called_ms: i64) -> Option<Call> {
+fn call(command: &[&RawValue], id: TxnId, called_ms: i64) -> Option<Call> {
     let (first, rest) = command.split_first()?;
     let (db, args) = first.get().parse::<u8>().map_or((0, command), |db| (db, rest));
     let mut args = args.iter().map(|arg| argument(arg.get())).collect::<Option<Vec<_>>>()?;
     let name = args.first()?;
     let invalidates = name.eq_ignore_ascii_case(b"INVALIDATE");
     if name.eq_ignore_ascii_case(b"MQ.PRODUCE") {
+        args.extend([Bytes::from_static(b"ID"), Bytes::from(id.to_string())]);
         args.extend([Bytes::from_static(b"TIMESTAMP"), Bytes::from(called_ms.to_string())]);
     }
-    Some(Call { db, args, invalidates, number })
+    Some(Call { db, args, invalidates })
 }
 
 /// Anything but a string and bytes keeps its text, so that no digit of a number is lost.

@@ -36,7 +36,7 @@ enum Tls {
 }
 
 impl Connector {
-    /// Connects to the first host that is not read-only, and logs its settings that can lose a visible commit.
+    /// Connects to the first host that is neither read-only nor a replica.
     pub(super) async fn connect(&self) -> Result<Conn, Error> {
         let mut errors = Vec::new();
         for (host, port) in &self.hosts {
@@ -85,11 +85,7 @@ impl Connector {
 
         // No procedure may leave a transaction open, or wait long for a reader that has been replaced.
         connection.query_drop("SET autocommit = 1, completion_type = NO_CHAIN, innodb_lock_wait_timeout = 5").await?;
-        // The procedure fails on a read-only server, and returns one row for each risky setting.
-        for row in connection.query::<mysql_async::Row, _>("CALL triune.check_server()").await? {
-            let risk = row.get_opt::<String, _>(0).and_then(Result::ok).unwrap_or_default();
-            tracing::warn!(host, port, "Triune may apply a call that MariaDB then loses: {risk}");
-        }
+        connection.query_drop("CALL triune.check_server()").await?;
         Ok(connection)
     }
 }

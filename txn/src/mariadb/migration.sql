@@ -20,7 +20,7 @@ BEGIN NOT ATOMIC
     -- A new server has no such function.
     DECLARE CONTINUE HANDLER FOR 1305 BEGIN END;
     SET installed = triune.version();
-    IF installed > 3 THEN
+    IF installed > 4 THEN
         SIGNAL SQLSTATE '55000' SET MESSAGE_TEXT = 'triune: this server has a later version; use the migration of that Triune';
     -- Nor has the first version, whose table `rejected` lacks the column `seq`.
     ELSEIF installed < 3 OR (
@@ -50,9 +50,15 @@ CREATE TABLE IF NOT EXISTS state (
     is_knocked BOOLEAN NOT NULL DEFAULT FALSE
 ) ENGINE = InnoDB;
 
--- The calls that Triune has refused, those with commands that failed, and notices, whose list of commands is empty.
+-- At most one row, which read_page changes in order to wait for a replica.
+CREATE TABLE IF NOT EXISTS confirmations (
+    id    TINYINT PRIMARY KEY CHECK (id = 1),
+    count BIGINT UNSIGNED NOT NULL
+) ENGINE = InnoDB;
+
+-- The calls that Triune has refused, and notices, whose list of commands is empty.
 -- CALL triune.retry() to repeat them, or delete them when you have dealt with them. Times are in UTC.
--- `failed` is NULL if the whole call is missing. Otherwise it lists the positions of the missing commands, from 0.
+-- `failed` is NULL, except in rows of version 3 whose call was applied in part: there it lists the missing commands, from 0.
 CREATE TABLE IF NOT EXISTS rejected (
     txn         BINARY(16)  PRIMARY KEY,
     commands    LONGTEXT    NOT NULL,
@@ -214,15 +220,31 @@ CALL append(commands, TRUE) //
 
 -- What Triune calls.
 
--- Fails on a replica. Returns the settings under which Triune can apply a call that is later lost.
+-- Fails on a replica.
 CREATE OR REPLACE PROCEDURE check_server() SQL SECURITY DEFINER
 BEGIN
     CALL check_primary();
-    SELECT 'a commit is visible before a semi-synchronous replica has it; set rpl_semi_sync_master_wait_point = AFTER_SYNC'
-    FROM DUAL WHERE @@global.rpl_semi_sync_master_enabled AND @@global.rpl_semi_sync_master_wait_point = 'AFTER_COMMIT'
-    UNION ALL
-    SELECT 'a commit is visible before it is on disk; set innodb_flush_log_at_trx_commit = 1, and sync_binlog = 1 with a binary log'
-    FROM DUAL WHERE @@global.innodb_flush_log_at_trx_commit NOT IN (1, 3) OR @@global.log_bin AND @@global.sync_binlog <> 1;
+    CALL check_no_replication();
+END //
+
+CREATE OR REPLACE FUNCTION server_status(name TEXT) RETURNS TEXT READS SQL DATA
+RETURN (SELECT variable_value FROM information_schema.global_status WHERE variable_name = name COLLATE utf8mb4_general_ci) //
+
+-- A replica need not be read-only. Reading the status is slow, so an idle poll skips this.
+CREATE OR REPLACE PROCEDURE check_no_replication()
+BEGIN
+    IF server_status('SLAVES_RUNNING') > 0 THEN
+        SIGNAL SQLSTATE '25006' SET MESSAGE_TEXT = 'triune: this server replicates from another; connect to the primary';
+    END IF;
+END //
+
+-- Why a call can be applied and then lost, or NULL.
+CREATE OR REPLACE FUNCTION durability_risk() RETURNS TEXT READS SQL DATA
+RETURN CASE
+    WHEN @@global.rpl_semi_sync_master_enabled AND server_status('RPL_SEMI_SYNC_MASTER_STATUS') <> 'ON'
+        THEN 'semi-synchronous replication has lapsed; start a replica, and raise rpl_semi_sync_master_timeout'
+    WHEN @@global.innodb_flush_log_at_trx_commit NOT IN (1, 3) OR @@global.log_bin AND @@global.sync_binlog <> 1
+        THEN 'a commit is visible before it is on disk; set innodb_flush_log_at_trx_commit = 1, and sync_binlog = 1 with a binary log'
 END //
 
 -- The server would not refuse our writes by itself, because the definer may write in spite of read_only.
@@ -235,6 +257,9 @@ END //
 
 -- Returns two results from one snapshot: the oldest calls, and the state. It always starts at the lowest seq, because a
 -- later one can become visible before an earlier one. While retries wait, it returns only those, with the seq 0.
+--
+-- A commit can be visible before a semi-synchronous replica has it. So a read that finds calls ends with a write, which
+-- waits for the replica, and with it for all earlier commits.
 CREATE OR REPLACE PROCEDURE read_page(calls_max BIGINT UNSIGNED, bytes_max BIGINT UNSIGNED) SQL SECURITY DEFINER
 BEGIN
     DECLARE taken, more_until BIGINT UNSIGNED;
@@ -264,10 +289,21 @@ BEGIN
     -- The aggregates give a row even if the table has none.
     SELECT triune.version(), MAX(cluster), CAST(COALESCE(MAX(batch), 0) AS UNSIGNED), MAX(is_knocked) IS TRUE, more_until FROM state;
     COMMIT;
+    IF taken > 0 THEN
+        CALL check_no_replication();
+        IF @@global.rpl_semi_sync_master_enabled THEN
+            -- The lock keeps the attempts of a reader that has timed out from piling up.
+            IF NOT GET_LOCK('triune.confirmations', 5) <=> 1 THEN
+                SIGNAL SQLSTATE 'HY000' SET MESSAGE_TEXT = 'triune: no semi-synchronous replica has acknowledged the last read';
+            END IF;
+            INSERT INTO confirmations VALUES (1, 1) ON DUPLICATE KEY UPDATE count = count + 1;
+            DO RELEASE_LOCK('triune.confirmations');
+        END IF;
+    END IF;
 END //
 
 -- If the state is the expected one: deletes the calls `ids`, and sets the state. First it copies those that `reasons`
--- names to `rejected`; each item is [id, reason], and `failed` as a string if it is not NULL. `rewind_batch` is where
+-- names to `rejected`; each item is [id, reason]. `rewind_batch` is where
 -- the cluster stood before it adopted this outbox. If `from_batch` is NULL, any batch of `from_cluster` is expected.
 CREATE OR REPLACE PROCEDURE settle(
     from_cluster TEXT, from_batch BIGINT UNSIGNED, to_cluster TEXT, to_batch BIGINT UNSIGNED,
@@ -286,14 +322,14 @@ BEGIN
     IF is_current THEN
         FOR item IN (
             SELECT * FROM JSON_TABLE(reasons, '$[*]' COLUMNS (
-                hex CHAR(32) PATH '$[0]', reason LONGTEXT PATH '$[1]', positions TEXT PATH '$[2]'
+                hex CHAR(32) PATH '$[0]', reason LONGTEXT PATH '$[1]'
             )) AS items
         ) DO
             SET id = UNHEX(item.hex);
             REPLACE INTO rejected
-            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, item.positions FROM calls WHERE txn = id;
+            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, NULL FROM calls WHERE txn = id;
             REPLACE INTO rejected
-            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, COALESCE(item.positions, retries.failed)
+            SELECT txn, commands, item.reason, called_at, UTC_TIMESTAMP(3), seq, retries.failed
             FROM retries WHERE txn = id;
         END FOR;
         SET has_retries = EXISTS (SELECT 1 FROM retries);
@@ -377,7 +413,7 @@ CREATE OR REPLACE PROCEDURE backlog() SQL SECURITY DEFINER
 BEGIN
     SELECT COUNT(*) + (SELECT COUNT(*) FROM retries),
            GREATEST(COALESCE(TIMESTAMPDIFF(MICROSECOND, MIN(called_at), UTC_TIMESTAMP(3)), 0), 0) DIV 1000,
-           (SELECT COUNT(*) FROM rejected)
+           (SELECT COUNT(*) FROM rejected), durability_risk()
     FROM calls;
 END //
 
@@ -390,6 +426,6 @@ BEGIN
 END //
 
 -- Last, so that Triune reads nothing from a migration that has stopped halfway.
-CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 3 //
+CREATE OR REPLACE FUNCTION triune.version() RETURNS INT DETERMINISTIC NO SQL RETURN 4 //
 
 DELIMITER ;

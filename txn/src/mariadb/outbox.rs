@@ -2,8 +2,6 @@
 //!
 //! MariaDB keeps no history of applied calls and tracks no tables, so `maintain` has nothing to do.
 
-use std::collections::BTreeMap;
-
 use async_trait::async_trait;
 use bytes::Bytes;
 use mysql_async::prelude::{FromRow, Queryable as _};
@@ -13,8 +11,8 @@ use serde_json::json;
 use super::commands;
 use super::connector::{Connector, in_time};
 use crate::source::{
-    Backlog, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection, Retention,
-    Settlement, TxnId, TxnSize,
+    Backlog, Details, Error, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection, Retention, Settlement,
+    TxnId, TxnSize,
 };
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again.
@@ -94,10 +92,10 @@ impl Outbox for MariadbOutbox {
         to: &OutboxPosition,
         settlement: &Settlement,
     ) -> Result<bool, Error> {
-        let Settlement { applied, rejected, failed, rewind, takes_over } = settlement;
+        let Settlement { applied, rejected, rewind, takes_over } = settlement;
         let ids = json!(Vec::from_iter(rejected.iter().map(|(id, _)| id).chain(applied).map(hex))).to_string();
         let rejections = rejected.iter().map(|(id, reason)| json!([hex(id), reason]));
-        let reasons = json!(Vec::from_iter(rejections.chain(failures(failed)))).to_string();
+        let reasons = json!(Vec::from_iter(rejections)).to_string();
         let rewind_batch = rewind.as_ref().map(|position| position.batch);
         let from_batch = (!takes_over).then_some(from.batch);
         let values = (&from.cluster, from_batch, &to.cluster, to.batch, ids, reasons, rewind_batch);
@@ -115,8 +113,9 @@ impl Outbox for MariadbOutbox {
     }
 
     async fn backlog(&mut self) -> Result<Backlog, Error> {
-        let ((transactions, oldest_ms, rejected), _) = self.call("CALL triune.backlog()", Params::Empty).await?;
-        Ok(Backlog { transactions, oldest_ms, rejected, tracking_failure: None })
+        let ((transactions, oldest_ms, rejected, durability_risk), _) =
+            self.call("CALL triune.backlog()", Params::Empty).await?;
+        Ok(Backlog { transactions, oldest_ms, rejected, tracking_failure: None, durability_risk })
     }
 
     async fn details(&mut self) -> Result<Details, Error> {
@@ -148,7 +147,7 @@ impl Outbox for MariadbOutbox {
                 break;
             }
             let (seq, commands): (i64, Vec<u8>) = columns(row)?;
-            calls.extend(commands::decode(&commands, 0).into_iter().filter(|call| call.invalidates));
+            calls.extend(commands::decode(&commands, TxnId(0), 0).into_iter().filter(|call| call.invalidates));
             ranges = without(&ranges, seq);
         }
         Ok(Invalidations { calls, bookmark: Some(json!(ranges).to_string()), has_more })
@@ -162,35 +161,20 @@ impl Outbox for MariadbOutbox {
 /// Decodes a row of `triune.read_page`.
 fn waiting(row: Row) -> Result<PendingTxn, Error> {
     let (id, seq, called_ms, commands, failed): ([u8; 16], u64, i64, Vec<u8>, Option<String>) = columns(row)?;
-    let mut calls = commands::decode(&commands, called_ms);
+    let id = TxnId(u128::from_be_bytes(id));
+    let mut calls = commands::decode(&commands, id, called_ms);
     // The other commands of this call have taken effect, and a retry must not reapply them.
     if let Some(failed) = failed {
         let positions = serde_json::from_str::<Vec<i64>>(&failed).unwrap_or_default();
-        calls.retain(|call| positions.contains(&call.number));
+        calls = calls.into_iter().zip(0..).filter(|(_, at)| positions.contains(at)).map(|(call, _)| call).collect();
     }
-    Ok(PendingTxn { id: TxnId(u128::from_be_bytes(id)), seq, calls })
+    Ok(PendingTxn { id, seq, calls })
 }
 
 /// Decodes a row of `triune.list_rejections`.
 fn rejection(row: Row) -> Result<Rejection, Error> {
     let (reason, transactions, last_at_ms): (String, u64, u64) = columns(row)?;
     Ok(Rejection { reason, transactions, last_at_ms })
-}
-
-/// Returns one item for the argument `reasons` of `triune.settle` for each call that has failed commands.
-fn failures(failed: &[FailedCall]) -> Vec<serde_json::Value> {
-    let mut by_id = BTreeMap::<TxnId, (Vec<String>, Vec<i64>)>::new();
-    for FailedCall { id, number, reason } in failed {
-        let (reasons, positions) = by_id.entry(*id).or_default();
-        reasons.push(format!("command {number}: {reason}"));
-        positions.push(*number);
-    }
-    let mut items = Vec::new();
-    for (id, (reasons, positions)) in by_id {
-        let positions = json!(positions).to_string();
-        items.push(json!([hex(&id), reasons.join("; "), positions]));
-    }
-    items
 }
 
 /// Removes `seq` from ascending ranges, which include both of their ends.
@@ -215,7 +199,7 @@ fn unexpected() -> Error {
 }
 
 /// What `triune.version()` returns after [`MIGRATION`].
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// A response includes no further call once it has this many invalidations.
 const INVALIDATIONS_MAX: usize = 1_000;
 const RANGES_MAX: usize = 1_000;

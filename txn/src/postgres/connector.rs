@@ -215,7 +215,6 @@ impl Session {
     }
 
     /// Whether a wait for a synchronous standby was ever cancelled. The server then reports success with a warning.
-    #[cfg_attr(not(feature = "driver"), allow(dead_code, reason = "only a participant asks"))]
     pub(super) fn skipped_standby(&self) -> bool {
         self.skipped_standby.load(Ordering::SeqCst)
     }

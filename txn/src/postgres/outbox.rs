@@ -57,6 +57,10 @@ impl PostgresOutbox {
     async fn query_all(&mut self, statement: &str, values: &Values<'_>) -> Result<Vec<Row>, Error> {
         let connection = self.take_connection().await?;
         let rows = connection.query(statement, values).await.map_err(classify)?;
+        // A page counts only if the standby has acknowledged the read. The connection is dropped, and its flag with it.
+        if connection.session.skipped_standby() {
+            return Err(Error::Unavailable("the wait for a synchronous standby was cancelled".into()));
+        }
         self.keep(connection);
         Ok(rows)
     }
@@ -187,6 +191,7 @@ impl Outbox for PostgresOutbox {
             oldest_ms: count(&row, "oldest_ms")?,
             rejected: count(&row, "rejected")?,
             tracking_failure: get(&row, "tracking_failure")?,
+            durability_risk: None,
         })
     }
 
@@ -356,14 +361,14 @@ fn call(row: &Row, is_replay: bool) -> Result<parts::Row, Error> {
     Ok(parts::Row {
         end: PartEnd { txn, n, is_last: get(row, "is_last")? },
         seq: unsigned_seq(get(row, "seq")?),
-        call: Call { db: database(row)?, args, invalidates: get(row, "invalidates")?, number: n },
+        call: Call { db: database(row)?, args, invalidates: get(row, "invalidates")? },
     })
 }
 
 /// Converts a row of `triune.invalidations` that is not the last.
 fn invalidation(row: &Row) -> Result<Call, Error> {
     let args = vec![Bytes::from_static(b"INVALIDATE"), Bytes::copy_from_slice(get(row, "key")?)];
-    Ok(Call { db: database(row)?, args, invalidates: true, number: 0 })
+    Ok(Call { db: database(row)?, args, invalidates: true })
 }
 
 /// Converts a row of `triune.tracked`.
@@ -409,7 +414,7 @@ fn classify(error: connector::Error) -> Error {
 }
 
 /// What `triune.version()` returns after [`MIGRATION`].
-const VERSION: i64 = 5;
+const VERSION: i64 = 6;
 /// The calls that a batch takes.
 const ROWS_MAX: usize = 4 * parts::ROWS_MAX;
 /// The parts that a batch takes.

@@ -104,7 +104,7 @@ mod tests {
 
     /// The rows 1 to `count` of a transaction, whose `seq` is ten times its number.
     fn rows(txn: i64, count: i64, bytes: usize) -> Vec<Row> {
-        let call = |number| Call { db: 0, args: vec![vec![0_u8; bytes].into()], invalidates: false, number };
+        let call = || Call { db: 0, args: vec![vec![0_u8; bytes].into()], invalidates: false };
         let seq = txn.cast_unsigned() * 10;
         (1..=count).map(|n| Row { end: PartEnd { txn, n, is_last: n == count }, seq, call: call(n) }).collect()
     }

@@ -3,10 +3,10 @@
 //! A settlement usually has one batch, and takes one step. After a rollback of the database it can have 100,000 parts,
 //! which no `statement_timeout` allows. The steps share one transaction, and the last one moves the position.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::parts::PartEnd;
-use crate::source::{Settlement, TxnId};
+use crate::source::Settlement;
 
 /// The array arguments of `triune.settle`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) fn steps(settlement: &Settlement, parts_max: usize) -> Vec<Step> {
     if parts.is_empty() {
         return vec![Step::default()];
     }
-    parts.chunks(parts_max).map(|parts| step(parts, settlement)).collect()
+    parts.chunks(parts_max).map(step).collect()
 }
 
 /// A part, and why it was rejected, if it was.
@@ -53,7 +53,7 @@ fn in_order(settlement: &Settlement) -> Vec<Outcome<'_>> {
     parts
 }
 
-fn step(parts: &[Outcome<'_>], settlement: &Settlement) -> Step {
+fn step(parts: &[Outcome<'_>]) -> Step {
     let mut step = Step::default();
     for parts in parts.chunk_by(|(first, _), (second, _)| first.txn == second.txn) {
         let mut after_n = i64::MIN;
@@ -68,11 +68,6 @@ fn step(parts: &[Outcome<'_>], settlement: &Settlement) -> Step {
             step.last_ns.push(end.n);
             step.ends.push(end.is_last);
         }
-    }
-
-    let ids = BTreeSet::from_iter(parts.iter().map(|(end, _)| TxnId::from(*end)));
-    for call in settlement.failed.iter().filter(|call| ids.contains(&call.id)) {
-        step.rejected.push(PartEnd::from(call.id).txn, call.number.saturating_sub(1), call.number, &call.reason);
     }
     step
 }
@@ -98,7 +93,7 @@ fn printable(reason: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::FailedCall;
+    use crate::source::TxnId;
 
     fn id(txn: i64, n: i64, is_last: bool) -> TxnId {
         PartEnd { txn, n, is_last }.into()
@@ -108,8 +103,7 @@ mod tests {
     fn a_rejected_part_is_settled_between_its_neighbours() {
         let settlement = Settlement {
             applied: vec![id(9, 10, false), id(9, 30, true), id(2, 5, true)],
-            rejected: vec![(id(9, 20, false), "no".into())],
-            failed: vec![FailedCall { id: id(2, 5, true), number: 4, reason: "ü".into() }],
+            rejected: vec![(id(9, 20, false), "ü".into())],
             ..Settlement::default()
         };
         let ranges = |txn, after_n, last_n, reason: &str| Ranges {
@@ -119,8 +113,8 @@ mod tests {
             reasons: vec![reason.into()],
         };
         let expected = [
-            Step { txns: vec![9], last_ns: vec![20], ends: vec![false], rejected: ranges(9, 10, 20, "no") },
-            Step { txns: vec![9, 2], last_ns: vec![30, 5], ends: vec![true; 2], rejected: ranges(2, 3, 4, r"\u{fc}") },
+            Step { txns: vec![9], last_ns: vec![20], ends: vec![false], rejected: ranges(9, 10, 20, r"\u{fc}") },
+            Step { txns: vec![9, 2], last_ns: vec![30, 5], ends: vec![true; 2], rejected: Ranges::default() },
         ];
         assert_eq!(steps(&settlement, 2), expected);
     }

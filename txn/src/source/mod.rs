@@ -22,6 +22,7 @@
 //!    waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
 //! 7. A cluster on a copy of another's disks cannot be distinguished from it by any number. So a reader of a cluster
 //!    that has just started probes the database first, and a running original responds. Only this depends on a clock.
+//! 8. A page has only commits that the database's synchronous standbys have, so a failover leaves no effect without its row.
 //!
 //! This is the transactional outbox (Richardson, *Microservices Patterns*, section 3.3.7) with a polling publisher. The
 //! consumer's record of what it has seen is in the same commit as the effects, so the consumer sees no duplicates.
@@ -32,7 +33,6 @@
 
 mod client;
 mod cursor;
-mod diagnosis;
 mod outbox;
 mod reader;
 mod sources;
@@ -44,8 +44,8 @@ mod waits;
 
 pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
-    Backlog, Call, Details, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection,
-    Retention, Settlement, Track, TxnId, TxnSize,
+    Backlog, Call, Details, Error, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Rejection, Retention,
+    Settlement, Track, TxnId, TxnSize,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};

@@ -19,6 +19,9 @@ pub trait Outbox: Send {
     ///
     /// The page is a prefix of all that the snapshot sees, and has whole [`PendingTxn`]s only: at most `transactions_max`,
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
+    ///
+    /// A commit can be visible before a synchronous standby has it. So transactions are returned only after the standby
+    /// has acknowledged a write that the same run of the server made after the snapshot.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
     /// Acknowledges finished batches. In one durable SQL transaction: locks the position and, if it equals `from`,
@@ -88,8 +91,6 @@ pub struct Call {
     pub args: Vec<Bytes>,
     /// Whether this is an `INVALIDATE` of `triune.track` or `triune.invalidate`, which runs even after a rejection.
     pub invalidates: bool,
-    /// The database's number for the call, which is unique in its transaction.
-    pub number: i64,
 }
 
 /// The last settled batch and the owner of the outbox: the row of `triune.state`. The default is a new database's.
@@ -141,25 +142,12 @@ pub struct Settlement {
     pub applied: Vec<TxnId>,
     /// The transactions that were rejected, with the reasons. They move to the dead-letter table.
     pub rejected: Vec<(TxnId, String)>,
-    /// The calls of `applied` that failed while they ran. They are copied to the dead-letter table.
-    pub failed: Vec<FailedCall>,
     /// The position that the cursor had before it adopted the outbox. Later pages replay the history after that
     /// position.
     pub rewind: Option<OutboxPosition>,
     /// Whether any position of the expected cluster will do, whatever its batch. A busy reader could otherwise keep the
     /// outbox from the cluster that replaces its own.
     pub takes_over: bool,
-}
-
-/// A call that got an error as its reply, while the rest of its transaction took effect.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FailedCall {
-    /// The call's transaction.
-    pub id: TxnId,
-    /// The call's [`Call::number`].
-    pub number: i64,
-    /// The text of the error.
-    pub reason: String,
 }
 
 /// Some of the invalidations that wait in an outbox.
@@ -197,6 +185,9 @@ pub struct Backlog {
     /// Why the cache keys of a tracked table are not invalidated, if there is such a table.
     #[prost(string, optional, tag = "4")]
     pub tracking_failure: Option<String>,
+    /// Why the database could lose a commit whose calls are applied, if its settings or its replicas allow that.
+    #[prost(string, optional, tag = "5")]
+    pub durability_risk: Option<String>,
 }
 
 /// What an operator looks up in the database. Any role that writes there can influence the texts, and a reason can quote
@@ -268,11 +259,8 @@ impl Error {
         if found == needs {
             return Ok(());
         }
-        let advice = if found < needs {
-            "it is from an earlier build; let that build apply what waits, drop the schema, and run the migration"
-        } else {
-            "upgrade Triune first"
-        };
+        let advice =
+            if found < needs { "nothing is applied until the schema is upgraded" } else { "upgrade Triune first" };
         Err(Self::NotInstalled(format!("its schema has version {found}, and this Triune needs {needs}: {advice}")))
     }
 }

@@ -19,8 +19,7 @@
 use async_trait::async_trait;
 
 use super::cursor::{Conflict, Cursor, CursorState};
-use super::diagnosis::type_checks;
-use super::outbox::{Call, FailedCall, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
+use super::outbox::{Call, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
 use super::store::{Advance, Batch, Change, Op, Start, Stop, View};
 use super::waits::Waits;
 
@@ -41,10 +40,6 @@ pub(super) struct Reader {
     clone_check: CloneCheck,
     /// Whether this round has passed the clone check, and found the source running and the outbox at the cursor.
     is_serving: bool,
-    /// The number of the last batch whose replies this reader has seen.
-    replied_batch: Option<u64>,
-    /// The failed calls of that batch, until it is settled. They are not replicated.
-    failed: Vec<FailedCall>,
 }
 
 /// Whether a process knows that no other cluster with the same id reads the database. It outlives a reader.
@@ -108,9 +103,6 @@ pub(super) trait ReaderIo {
     /// Commits the operation with only the cache invalidations among the calls.
     async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome;
 
-    /// Runs commands that only read, without a guard.
-    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome;
-
     /// Waits until the effects of all earlier commits are readable.
     async fn flush(&mut self) -> Result<(), String>;
 
@@ -138,10 +130,7 @@ pub(super) trait ReaderIo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The commit took effect, and the effects are readable.
-    Applied {
-        /// The calls that got an error as their reply: the index of each among the calls, and the error's text.
-        errors: Vec<(usize, String)>,
-    },
+    Applied,
     /// The guard failed, and nothing has changed.
     Overtaken,
     /// The commit can never be accepted, for this reason. Nothing has changed.
@@ -175,11 +164,6 @@ pub(super) enum LogEvent {
         id: TxnId,
         reason: String,
     },
-    CallFailed(FailedCall),
-    /// This batch is settled without its replies. Of its failed calls, only those on a key of another type are found.
-    RepliesUnseen {
-        batch: u64,
-    },
 }
 
 /// What follows from comparing the cursor with the outbox position.
@@ -205,8 +189,6 @@ impl Reader {
             waits: Waits::default(),
             clone_check,
             is_serving: false,
-            replied_batch: None,
-            failed: Vec::new(),
         }
     }
 
@@ -302,7 +284,7 @@ impl Reader {
 
     async fn start(&mut self, io: &mut impl ReaderIo, op: Op) -> End {
         let outcome = io.write(op).await;
-        if matches!(outcome, Outcome::Applied { .. }) {
+        if outcome == Outcome::Applied {
             self.clone_check = CloneCheck::Passed;
         }
         end(outcome)
@@ -312,35 +294,24 @@ impl Reader {
     async fn catch_up(
         &mut self,
         io: &mut impl ReaderIo,
-        mut page: Page,
+        page: Page,
         cursor: &Cursor,
-        mut settlement: Settlement,
+        settlement: Settlement,
     ) -> Result<End, String> {
         // Find the position that the outbox is known to have had. The cursor's own batch may not be settled yet, but
         // the one before it was: a batch is committed only after its predecessor is settled.
         let known_batch = self.settled.take().map_or(0, |settled| settled.batch).max(cursor.batch.saturating_sub(1));
-        settlement.failed.extend(self.failed.iter().filter(|call| settlement.applied.contains(&call.id)).cloned());
 
         // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
         io.flush().await?;
         let from = &page.position;
-        let is_unseen = from.batch < cursor.batch && self.replied_batch != Some(cursor.batch);
-        // After a rollback of the database, the keys have had too much time to change.
-        if is_unseen && from.batch == known_batch && !cursor.has_adopted(from) {
-            page.transactions.retain(|waiting| settlement.applied.contains(&waiting.id));
-            settlement.failed.extend(diagnose(io, &page).await?);
-        }
         if !self.settle(io, from, cursor.position(), &settlement).await? {
             return Ok(End::Idle);
         }
 
         // An operator has already accepted an adopted position, so a low one needs no warning.
-        if !cursor.has_adopted(from) {
-            if from.batch < known_batch {
-                io.log(LogEvent::RolledBack { from: known_batch, to: from.batch });
-            } else if is_unseen && !settlement.applied.is_empty() {
-                io.log(LogEvent::RepliesUnseen { batch: cursor.batch });
-            }
+        if from.batch < known_batch && !cursor.has_adopted(from) {
+            io.log(LogEvent::RolledBack { from: known_batch, to: from.batch });
         }
         Ok(End::Again)
     }
@@ -358,7 +329,7 @@ impl Reader {
             // The response has no calls, so that a full store cannot block it.
             cut(&mut page, 0);
             return match io.write(self.advance(&page, Batch::default())).await {
-                Outcome::Applied { .. } => self.settle_batch(io, &page, Settlement::default()).await,
+                Outcome::Applied => self.settle_batch(io, &page, Settlement::default()).await,
                 outcome => Ok(end(outcome)),
             };
         }
@@ -383,11 +354,11 @@ impl Reader {
 
     /// Commits the page as the next batch, or the first part of it that the stores accept.
     async fn commit(&mut self, io: &mut impl ReaderIo, mut page: Page) -> Result<End, String> {
-        let errors = loop {
+        loop {
             let half = page.transactions.len().div_ceil(2);
             let op = self.advance(&page, Batch::applied(&ids_of(&page)));
             match io.commit(op, calls_of(&page)).await {
-                Outcome::Applied { errors } => break errors,
+                Outcome::Applied => break,
                 // The cause may be one transaction, or the size of the batch. Either way, less of it may pass.
                 Outcome::Rejected(_) if page.transactions.len() > 1 => {
                     self.window = half;
@@ -401,18 +372,13 @@ impl Reader {
                 }
                 Outcome::Overtaken => return Ok(End::Idle),
             }
-        };
+        }
 
         self.window = (self.window * 2).min(self.limits.transactions_max);
-        self.replied_batch = Some(page.position.batch.saturating_add(1));
-        self.failed = failed_calls(&page, errors);
-        for call in &self.failed {
-            io.log(LogEvent::CallFailed(call.clone()));
-        }
         self.waits.pass(&page);
         io.complete_waits(self.waits.completed);
 
-        let settlement = Settlement { applied: ids_of(&page), failed: self.failed.clone(), ..Settlement::default() };
+        let settlement = Settlement { applied: ids_of(&page), ..Settlement::default() };
         self.settle_batch(io, &page, settlement).await
     }
 
@@ -428,7 +394,7 @@ impl Reader {
             Outcome::Rejected(_) => io.write(op).await,
             outcome => outcome,
         };
-        if !matches!(outcome, Outcome::Applied { .. }) {
+        if outcome != Outcome::Applied {
             return Ok(end(outcome));
         }
         for (id, reason) in &settlement.rejected {
@@ -461,7 +427,6 @@ impl Reader {
         let is_settled = io.settle(from, &to, settlement).await?;
         if is_settled {
             self.settled = Some(to);
-            self.failed.clear();
         }
         Ok(is_settled)
     }
@@ -476,31 +441,9 @@ impl Reader {
     }
 }
 
-/// Finds the calls of an applied page that have met a key of another type.
-async fn diagnose(io: &mut impl ReaderIo, page: &Page) -> Result<Vec<FailedCall>, String> {
-    let checks = type_checks(&calls_of(page));
-    if checks.is_empty() {
-        return Ok(Vec::new());
-    }
-    let errors = match io.inspect(checks.iter().map(|(_, read)| read.clone()).collect()).await {
-        Outcome::Applied { errors } => errors,
-        Outcome::Failed(reason) => return Err(reason),
-        // The source's user may be allowed only to write.
-        Outcome::Rejected(_) | Outcome::Overtaken => Vec::new(),
-    };
-    let errors = errors.into_iter().filter(|(_, error)| error.starts_with("WRONGTYPE")).filter_map(|(check, error)| {
-        Some((checks.get(check)?.0, format!("{error} (the reply was lost, and the key was checked later)")))
-    });
-    let failed = failed_calls(page, errors.collect());
-    for call in &failed {
-        io.log(LogEvent::CallFailed(call.clone()));
-    }
-    Ok(failed)
-}
-
 fn end(outcome: Outcome) -> End {
     match outcome {
-        Outcome::Applied { .. } => End::Again,
+        Outcome::Applied => End::Again,
         Outcome::Overtaken => End::Idle,
         Outcome::Rejected(reason) | Outcome::Failed(reason) => End::Failed(reason),
     }
@@ -532,19 +475,6 @@ fn ids_of(page: &Page) -> Vec<TxnId> {
 
 fn calls_of(page: &Page) -> Vec<Call> {
     page.transactions.iter().flat_map(|PendingTxn { calls, .. }| calls).cloned().collect()
-}
-
-/// Finds the calls of `page` that `errors` names by their indexes.
-fn failed_calls(page: &Page, errors: Vec<(usize, String)>) -> Vec<FailedCall> {
-    if errors.is_empty() {
-        return Vec::new();
-    }
-    let rows = page.transactions.iter().flat_map(|waiting| waiting.calls.iter().map(|call| (waiting.id, call.number)));
-    let rows = Vec::from_iter(rows);
-    let failed = errors.into_iter().filter_map(|(index, reason)| {
-        rows.get(index).map(|&(id, number)| FailedCall { id, number, reason: storable(reason) })
-    });
-    failed.collect()
 }
 
 /// Sanitizes a reason for the log of group 0 and for the dead-letter table.

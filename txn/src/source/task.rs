@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_member::{MemberClient, Topology};
 
 use super::client::StoreClient;
-use super::outbox::{Call, Error, FailedCall, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId, TxnSize};
+use super::outbox::{Call, Error, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId, TxnSize};
 use super::reader::{CloneCheck, End, Limits, LogEvent, Outcome, Reader, ReaderIo};
 use super::store::{Op, Part, View};
 use crate::global::Transaction;
@@ -209,9 +209,10 @@ impl<'a> Task<'a> {
         };
         let waiting = self.outbox.invalidations(size, bookmark.as_deref()).await.map_err(|it| it.to_string())?;
         let calls = self.sink.invalidations(self.name, &waiting.calls);
-        for calls in calls.chunks(INVALIDATIONS_MAX) {
+        let chunk_max = if size == TxnSize::Small { SMALL_INVALIDATIONS_MAX } else { INVALIDATIONS_MAX };
+        for calls in calls.chunks(chunk_max) {
             match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
-                Outcome::Applied { .. } => {}
+                Outcome::Applied => {}
                 Outcome::Rejected(reason) | Outcome::Failed(reason) => return Err(reason),
                 Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
             }
@@ -263,7 +264,7 @@ impl ReaderIo for Task<'_> {
 
     async fn write(&mut self, op: Op) -> Outcome {
         match self.store.change(op).await {
-            Ok(true) => Outcome::Applied { errors: Vec::new() },
+            Ok(true) => Outcome::Applied,
             Ok(false) => Outcome::Overtaken,
             Err(error) => Outcome::Failed(error.to_string()),
         }
@@ -273,7 +274,7 @@ impl ReaderIo for Task<'_> {
         let commit = self.sink.commit(self.name, guarded(op), calls);
         let outcome = self.invalidate_during(commit, INVALIDATION_INTERVAL).await;
         match outcome {
-            Outcome::Applied { .. } => self.bookmarks.is_overtaken = true,
+            Outcome::Applied => self.bookmarks.is_overtaken = true,
             Outcome::Failed(_) => self.on_sink_failure(),
             Outcome::Overtaken | Outcome::Rejected(_) => {}
         }
@@ -283,10 +284,6 @@ impl ReaderIo for Task<'_> {
     async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome {
         let invalidations = self.sink.invalidations(self.name, &calls);
         self.commit(op, invalidations).await
-    }
-
-    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome {
-        self.sink.commit(self.name, Transaction::default(), calls).await
     }
 
     async fn flush(&mut self) -> Result<(), String> {
@@ -380,18 +377,6 @@ fn log(source: &str, note: &LogEvent) {
         LogEvent::Rejected { id, reason } => {
             tracing::warn!(source, txn = %id, %reason, "rejected a transaction; it moves to the table triune.rejected");
         }
-        LogEvent::CallFailed(FailedCall { id, number, reason }) => tracing::warn!(
-            source,
-            txn = %id,
-            call = number,
-            %reason,
-            "a command failed, and goes to the table triune.rejected; the rest of its transaction is applied"
-        ),
-        LogEvent::RepliesUnseen { batch } => tracing::debug!(
-            source,
-            batch,
-            "settled a batch without its replies; only commands on a key of another type go to triune.rejected"
-        ),
     }
 }
 
@@ -404,4 +389,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of early invalidations in one commit.
 const INVALIDATIONS_MAX: usize = 1_000;
+/// The same for small transactions. The cache accepts this many while a bulk update must wait.
+const SMALL_INVALIDATIONS_MAX: usize = 100;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use triune_txn::source::FailedCall;
-
 use super::*;
 
 /// Settles an empty batch, as a cluster does that was restored to `batch`.
@@ -14,7 +12,7 @@ async fn rewind(outbox: &mut PostgresOutbox, batch: u64) {
 }
 
 #[tokio::test]
-async fn a_retry_repeats_the_rejected_and_the_failed_calls_first() {
+async fn a_retry_repeats_the_rejected_calls_first() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
     server.sql(
@@ -27,17 +25,16 @@ async fn a_retry_repeats_the_rejected_and_the_failed_calls_first() {
     let settlement = Settlement {
         applied: vec![calls.id],
         rejected: vec![(rejected.id, "no topic".into())],
-        failed: vec![FailedCall { id: calls.id, number: calls.calls[1].number, reason: "WRONGTYPE".into() }],
         ..Settlement::default()
     };
     assert!(outbox.settle(&page.position, &position(1), &settlement).await.unwrap());
-    assert_eq!(server.sql("SELECT reason FROM triune.rejected ORDER BY n"), "WRONGTYPE\nno topic\nno topic");
+    assert_eq!(server.sql("SELECT reason FROM triune.rejected ORDER BY n"), "no topic\nno topic");
 
     server.sql(&call("waits"));
     read(&mut outbox).await;
-    assert_eq!(outbox.retry().await.unwrap(), 2);
+    assert_eq!(outbox.retry().await.unwrap(), 1);
     let again = drain(&mut outbox).await;
-    assert_eq!(shown(&again), ["KV.DEL c, KV.DEL d", "INCR k", "KV.DEL waits"]);
+    assert_eq!(shown(&again), ["KV.DEL c, KV.DEL d", "KV.DEL waits"]);
     assert!(again.is_sorted_by_key(|waiting| waiting.seq));
     assert_eq!(outbox.backlog().await.unwrap().rejected, 0);
 }
@@ -122,7 +119,7 @@ async fn the_history_expires_by_size_and_by_age_and_a_rewind_reports_what_is_gon
 }
 
 #[tokio::test]
-async fn a_replayed_call_that_fails_is_kept() {
+async fn a_replayed_call_that_is_rejected_is_kept() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
     drain(&mut outbox).await;
@@ -131,14 +128,10 @@ async fn a_replayed_call_that_fails_is_kept() {
     rewind(&mut outbox, 1).await;
     let page = read(&mut outbox).await;
     let [a, bc, d] = &page.transactions[..] else { panic!("{page:?}") };
-    let settlement = Settlement {
-        applied: vec![a.id, bc.id],
-        rejected: vec![(d.id, "no".into())],
-        failed: vec![FailedCall { id: bc.id, number: bc.calls[0].number, reason: "WRONGTYPE".into() }],
-        ..Settlement::default()
-    };
+    let settlement =
+        Settlement { applied: vec![a.id, bc.id], rejected: vec![(d.id, "no".into())], ..Settlement::default() };
     assert!(outbox.settle(&page.position, &position(9), &settlement).await.unwrap());
-    assert_eq!(server.sql("SELECT key, reason FROM triune.rejected_calls ORDER BY n"), "b|WRONGTYPE\nd|no");
+    assert_eq!(server.sql("SELECT key, reason FROM triune.rejected_calls ORDER BY n"), "d|no");
     assert_eq!(read(&mut outbox).await.transactions, []);
 }
 

@@ -108,12 +108,12 @@ fn shown(transactions: &[PendingTxn]) -> Vec<String> {
     transactions.iter().map(|waiting| waiting.calls.iter().map(words).collect::<Vec<_>>().join(", ")).collect()
 }
 
-/// Shows a call, without the `TIMESTAMP` that every record must have.
+/// Shows a call, without the `ID` and the `TIMESTAMP` that every record must have.
 fn words(call: &Call) -> String {
     let mut args: Vec<_> = call.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
     if args[0] == "MQ.PRODUCE" {
-        let option = args.split_off(args.len() - 2);
-        assert_eq!(option[0], "TIMESTAMP");
+        let option = args.split_off(args.len() - 4);
+        assert_eq!((&*option[0], option[1].len(), &*option[2]), ("ID", 36, "TIMESTAMP"));
     }
     let db = if call.db == 0 { String::new() } else { format!("[{}] ", call.db) };
     format!("{db}{}{}", args.join(" "), if call.invalidates { " (always)" } else { "" })

@@ -31,7 +31,7 @@ async fn a_probe_shows_until_the_next_batch() {
 #[tokio::test]
 async fn a_schema_of_another_version_is_not_read() {
     let server = migrated(&[]);
-    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 6'";
+    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 7'";
     let older = "DROP FUNCTION triune.read;
         CREATE FUNCTION triune.read(bigint, bigint, text, OUT batch bigint) LANGUAGE sql AS 'SELECT 0::bigint'";
     for (change, advice) in [(newer, "upgrade Triune"), (older, "does not exist")] {

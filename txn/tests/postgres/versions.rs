@@ -19,7 +19,7 @@ fn a_rejected_migration_changes_nothing_and_says_what_to_do() {
     let migration = format!("SET ROLE owner; {MIGRATION}");
     server.sql(&format!("{OWNER} {migration} {}", call("waiting")));
     for (obstacle, advice) in [
-        (set_version(6).as_str(), "the database has version 6"),
+        (set_version(7).as_str(), "the database has version 7"),
         (set_version(4).as_str(), "from an earlier build"),
         ("DROP FUNCTION triune.version", "from an earlier build"),
         ("REVOKE ALL ON FUNCTION pg_current_wal_insert_lsn FROM PUBLIC", "wal_level"),
@@ -37,7 +37,7 @@ async fn a_schema_of_an_earlier_build_is_not_read() {
     let server = migrated(&[]);
     server.sql(&set_version(4));
     let error = outbox(&server.url()).read(1, 1).await.unwrap_err().to_string();
-    assert!(error.contains("from an earlier build"), "{error}");
+    assert!(error.contains("until the schema is upgraded"), "{error}");
 }
 
 #[test]

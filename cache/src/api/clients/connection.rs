@@ -107,6 +107,8 @@ pub(crate) struct Multi {
     pub(super) permissions_changed: bool,
     /// The positions of the commands that are no longer allowed, with the reason.
     pub(super) denied: BTreeMap<usize, &'static str>,
+    /// Whether the transaction is the body of a `TXN.EXEC`.
+    pub(super) is_txn_exec: bool,
 }
 
 /// What a connection has subscribed to, with `SUBSCRIBE`, `PSUBSCRIBE` and `SSUBSCRIBE`.

@@ -68,6 +68,10 @@ impl Clients {
                     End::OutOfMemory => Reply::rejected(Error::OOM),
                     End::Unknown => return clients.close_in_doubt(conn),
                 },
+                DurableResult::Repeated(Replies { bytes, ends, .. }) => {
+                    let ends = ends.into_iter().map(|end| end as u64).collect();
+                    Reply { bytes: bytes.into(), ends, ..Reply::with_status(Status::Repeated) }
+                }
                 DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Denied(error) => {

@@ -18,12 +18,11 @@ use crate::{End, Replies};
 /// Commits what the cache cannot commit alone. See [`CacheService::set_commits`](super::CacheService::set_commits).
 #[async_trait]
 pub trait Commits: fmt::Debug + Send + Sync {
-    /// Runs all commands in one commit, and returns a RESP reply for each. `None` means that a guard or a watch has
-    /// failed, and that nothing has changed.
+    /// Runs all commands in one commit.
     ///
     /// # Cancel safety
     /// The future is dropped if the client disconnects. The transaction must still be atomic.
-    async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError>;
+    async fn exec(&self, exec: Exec) -> Result<Executed, ExecError>;
 }
 
 /// The body of a `MULTI`, or a single `KV.*`, `MQ.*`, `TXN.*` or `SOURCE.WAIT`.
@@ -41,6 +40,19 @@ pub struct Exec {
     pub commands: Vec<(u8, Vec<Bytes>)>,
     /// How scripts among the commands run, for [`Txn::allow_scripts`](crate::store::txn::Txn::allow_scripts).
     pub scripts: Option<Box<Scripts>>,
+    /// Whether the error of a command is only its reply, as in Redis. Otherwise it aborts the transaction.
+    pub is_plain: bool,
+}
+
+/// The outcome of an [`Exec`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Executed {
+    /// The transaction has committed, with a RESP reply for each command.
+    Now(Vec<Bytes>),
+    /// An earlier attempt with the same id has committed, with these replies.
+    Before(Vec<Bytes>),
+    /// A guard or a watch has failed, and nothing has changed.
+    GuardFailed,
 }
 
 /// Why an [`Exec`] has no replies.
@@ -61,22 +73,25 @@ pub enum ExecError {
 /// [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Rejected(ONLY_CACHE.into()) };
-    let CommitRequest { by, resp3, watches, tracker, commands, scripts } = request;
+    let CommitRequest { by, resp3, watches, tracker, commands, scripts, is_plain } = request;
     let principal = by.is_some().then(|| principal(by));
-    match commits.exec(Exec { principal, resp3, watches, tracker, commands, scripts }).await {
-        Ok(Some(parts)) => {
-            let mut replies = Replies::default();
-            for part in parts {
-                replies.bytes.extend_from_slice(&part);
-                replies.ends.push(replies.bytes.len());
-            }
-            DurableResult::Replies(replies)
-        }
-        Ok(None) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
+    match commits.exec(Exec { principal, resp3, watches, tracker, commands, scripts, is_plain }).await {
+        Ok(Executed::Now(parts)) => DurableResult::Replies(joined(parts)),
+        Ok(Executed::Before(parts)) => DurableResult::Repeated(joined(parts)),
+        Ok(Executed::GuardFailed) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
         Err(ExecError::Rejected(error)) => DurableResult::Rejected(error),
         Err(ExecError::Denied(error)) => DurableResult::Denied(error),
         Err(ExecError::Unknown) => DurableResult::Unknown,
     }
+}
+
+fn joined(parts: Vec<Bytes>) -> Replies {
+    let mut replies = Replies::default();
+    for part in parts {
+        replies.bytes.extend_from_slice(&part);
+        replies.ends.push(replies.bytes.len());
+    }
+    replies
 }
 
 const ONLY_CACHE: &str = "UNSUPPORTED this server cannot commit across stores or groups; that needs a binary with \

@@ -350,10 +350,5 @@ impl Collector for CacheService {
         page.counter("triune_cache_misses", "Keyspace misses on this member", report.misses);
         page.counter("triune_cache_expired", "Keys expired on this member", report.expired);
         page.counter("triune_cache_evicted", "Keys evicted on this member", report.evicted);
-        page.counter(
-            "triune_cache_dropped_marks",
-            "Marks of invalidated keys dropped early on this member",
-            report.dropped_marks,
-        );
     }
 }

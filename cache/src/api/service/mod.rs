@@ -36,7 +36,7 @@ use triune_member::clock::boot_time;
 use triune_member::host::{Departure, Host, HostedService};
 use triune_member::limits::memory::MemoryBudget;
 
-pub use self::commits::{Commits, Exec, ExecError};
+pub use self::commits::{Commits, Exec, ExecError, Executed};
 use self::event_loop::EventLoop;
 pub use self::handle::CacheService;
 use self::handle::{BoundPort, ServiceStats};

@@ -49,7 +49,8 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "kv.del" 2 [WRITE NOSCRIPT] NONE;
         "kv.check" -4 [READONLY NOSCRIPT] NONE;
         "mq.produce" -4 [WRITE NOSCRIPT] NONE;
-        "mq.commit" 5 [WRITE NOSCRIPT] NONE;
+        "mq.commit" -5 [WRITE NOSCRIPT] NONE;
+        "mq.offset" 4 [READONLY NOSCRIPT] NONE;
         "txn.once" 3 [WRITE NOSCRIPT] NONE;
         "txn.advance" 4 [WRITE NOSCRIPT] NONE;
         "txn.cursor" 2 [READONLY NOSCRIPT] NONE;

@@ -15,12 +15,14 @@
 //! 2. Every write that leaves a value passes `View::limit_lifetime`.
 //! 3. Only a whole new value can outlive a suspect one. Otherwise a sliding expiry would keep a stale value forever. So
 //!    a mark stays beyond its window until the suspect value has expired.
-//! 4. Only time and the memory limit remove a mark. A reader can still be loading after a `DEL` or a flush.
+//! 4. Only time removes a mark. A reader can still be loading after a `DEL` or a flush. At the memory limit, further
+//!    invalidations must wait.
 
 use bytes::Bytes;
 
 use super::Keyspace;
 use super::side_table::SideTable;
+use crate::model::command::Command;
 use crate::model::databases::DATABASES;
 use crate::model::hash::Hasher;
 use crate::model::timed_map::Timed;
@@ -41,8 +43,6 @@ pub(super) struct Mark {
 pub(super) struct MarkTable {
     pub(super) by_key: SideTable<Mark>,
     limits: MarkLimits,
-    /// When the last mark that was dropped for lack of space would have expired. It is not replicated.
-    overflow_end_ms: Option<u64>,
 }
 
 /// How long a keyspace remembers invalidated keys, and how many. All replicas must set the same at the same entry.
@@ -50,8 +50,10 @@ pub(super) struct MarkTable {
 pub struct MarkLimits {
     /// The length of the window. With 0, `INVALIDATE` only deletes.
     pub window_ms: u64,
-    /// Above this size, the oldest marks are dropped.
+    /// From this size on, invalidations are rejected.
     pub bytes_max: usize,
+    /// Whether the oldest marks are dropped instead. Entries of cluster version 34 must replay that way.
+    pub drops_oldest: bool,
 }
 
 /// Whether a writer's values can be older than the last invalidation of their keys.
@@ -100,17 +102,16 @@ impl Timed for Mark {
 }
 
 impl MarkTable {
-    /// The size of the table. It counts as full for as long as a mark is missing from it.
-    pub(super) fn used_bytes(&self) -> usize {
-        if self.overflow_end_ms.is_some() { self.limits.bytes_max } else { self.by_key.bytes() }
+    pub(super) const fn used_bytes(&self) -> usize {
+        self.by_key.bytes()
     }
 
     /// The time from which [`Keyspace::expire_marks`] has work.
     pub(super) fn next_expiry(&self) -> Option<u64> {
-        if self.is_too_large() {
+        if self.must_drop_oldest() {
             return Some(0);
         }
-        self.by_key.earliest().map(|(until_ms, ..)| until_ms).into_iter().chain(self.overflow_end_ms).min()
+        self.by_key.earliest().map(|(until_ms, ..)| until_ms)
     }
 
     /// Iterates over the marked keys, each with its database.
@@ -118,14 +119,14 @@ impl MarkTable {
         (0..DATABASES).flat_map(move |db| self.by_key.database(db).keys().map(move |key| (db, key)))
     }
 
-    fn is_too_large(&self) -> bool {
-        self.by_key.bytes() > self.limits.bytes_max
+    fn must_drop_oldest(&self) -> bool {
+        self.limits.drops_oldest && self.by_key.bytes() > self.limits.bytes_max
     }
 }
 
 impl MarkLimits {
     /// Space for about 180,000 short keys.
-    pub(crate) const DEFAULT: Self = Self { window_ms: 10_000, bytes_max: 32 << 20 };
+    pub(crate) const DEFAULT: Self = Self { window_ms: 10_000, bytes_max: 32 << 20, drops_oldest: false };
 }
 
 impl Default for MarkLimits {
@@ -143,6 +144,25 @@ impl Keyspace {
         self.accounting.marks.limits = limits;
     }
 
+    /// Whether a command or a transaction may invalidate this many keys now. It may then exceed the limit.
+    ///
+    /// The last quarter of the table is for small requests, so that they need not wait behind a bulk update.
+    pub(crate) fn has_room_for_marks(&self, keys: impl FnOnce() -> usize) -> bool {
+        let MarkLimits { bytes_max, drops_oldest, .. } = self.mark_limits();
+        let used = self.accounting.marks.used_bytes();
+        if drops_oldest || used <= bytes_max - bytes_max / 4 {
+            return true;
+        }
+        let keys = keys();
+        keys == 0 || (keys <= SMALL_REQUEST_KEYS && used < bytes_max)
+    }
+
+    /// Like [`Self::has_room_for_marks`], for any command with its arguments.
+    #[inline]
+    pub(crate) fn has_marks_for(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.has_room_for_marks(|| if command.name == "invalidate" { args.len() - 1 } else { 0 })
+    }
+
     /// Opens the window of a key. The caller deletes its value.
     pub(crate) fn mark_invalidated(&mut self, db: u8, key: &[u8], now_ms: u64) {
         let window_ms = self.mark_limits().window_ms;
@@ -151,8 +171,8 @@ impl Keyspace {
         }
         self.merge_mark(db, key, Mark { window_end_ms: now_ms.saturating_add(window_ms), deadline_max: None });
         // A speculation must change only the keys in its read set. Its commit makes the space.
-        while self.accounting.marks.is_too_large() && !self.is_speculating() {
-            self.remove_oldest_mark(now_ms);
+        while self.accounting.marks.must_drop_oldest() && !self.is_speculating() {
+            self.remove_oldest_mark();
         }
     }
 
@@ -167,28 +187,24 @@ impl Keyspace {
         self.accounting.set_mark(db, key, Some(Mark { window_end_ms, ..mark }));
     }
 
-    /// Removes up to `count` marks that have expired, or that an import has brought beyond the memory limit.
+    /// Removes up to `count` marks that have expired.
     pub(super) fn expire_marks(&mut self, now_ms: u64, count: usize) {
-        self.accounting.marks.overflow_end_ms.take_if(|end_ms| *end_ms <= now_ms);
         for _ in 0..count {
             if self.accounting.marks.next_expiry().is_none_or(|due_ms| now_ms < due_ms) {
                 break;
             }
-            self.remove_oldest_mark(now_ms);
+            self.remove_oldest_mark();
         }
     }
 
-    fn remove_oldest_mark(&mut self, now_ms: u64) {
-        let marks = &mut self.accounting.marks;
-        let Some((until_ms, db, key)) = marks.by_key.earliest() else { return };
+    fn remove_oldest_mark(&mut self) {
+        let Some((_, db, key)) = self.accounting.marks.by_key.earliest() else { return };
         let key = key.clone();
-        if now_ms < until_ms {
-            marks.overflow_end_ms = marks.overflow_end_ms.max(Some(until_ms));
-            self.counters.dropped_marks += 1;
-        }
         self.accounting.set_mark(db, &key, None);
     }
 }
 
+/// The most keys of a request that may fill the table. It is part of the log format.
+const SMALL_REQUEST_KEYS: usize = 100;
 /// The longest life of a suspect value. It is part of the log format.
 const SUSPECT_TTL_MS: u64 = 1_000;

@@ -147,8 +147,6 @@ pub struct Stats {
     pub evicted: u64,
     /// The memory of the marks of invalidated keys, or their limit during an overflow.
     pub mark_bytes: u64,
-    /// Marks removed early to make space.
-    pub dropped_marks: u64,
     /// Indexed by database number.
     pub databases: [DatabaseStats; DATABASES as usize],
 }

@@ -59,6 +59,10 @@ pub struct BatchExecution {
     /// Yields the seed of each command.
     seeds: Rng,
     kind: Kind,
+    /// Whether the batch is a part of a transaction across stores.
+    is_checked: bool,
+    /// Whether the batch must repeat a speculation, so that no key may be removed before it.
+    pub(super) is_rehearsed: bool,
     /// The estimate of a transaction, or of the commands of a pipeline that have run.
     work: u64,
     work_reserve: WorkReserve,
@@ -156,6 +160,8 @@ impl BatchExecution {
             selected,
             seeds,
             kind: Kind::Unlimited,
+            is_checked: false,
+            is_rehearsed: false,
             work: 0,
             work_reserve: WorkReserve::each(u64::MAX),
             read_work_max: u64::MAX,
@@ -165,7 +171,13 @@ impl BatchExecution {
 
     /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to completion.
     pub(crate) fn checked(batch: Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
-        Self { kind: Kind::Checked, ..Self::new(batch, stamp, reply_policy) }
+        Self { kind: Kind::Checked, is_checked: true, ..Self::new(batch, stamp, reply_policy) }
+    }
+
+    /// Like [`Self::checked`], for a batch that has had no error in a speculation. No limit applies any more.
+    pub(crate) fn rehearsed(batch: Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
+        let batch = Batch { bytes_max: 0, group_bytes_max: None, no_work_limit: true, ..batch };
+        Self { is_rehearsed: true, ..Self::checked(batch, stamp, reply_policy) }
     }
 
     /// Leaves a read that takes more than `budget` to the caller: see [`Self::finish`].
@@ -570,6 +582,7 @@ impl BatchExecution {
         let is_for_other_member = may_skip && !self.has_client;
         let wants_replies = self.wants_replies();
         let fill_mode = self.fill_mode();
+        let was_admitted = self.is_checked || self.batch.read_set.is_some();
         let bytes_max = self.batch.keyspace_bytes_max();
         // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
@@ -588,6 +601,7 @@ impl BatchExecution {
             _ if may_skip && !wants_replies => {}
             _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
+            (Ok(command), _) if !was_admitted && !keyspace.has_marks_for(command, args) => out.error(Error::MARKS_FULL),
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch || is_for_other_member;
                 keyspace.fill_mode = fill_mode;

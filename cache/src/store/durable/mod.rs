@@ -137,11 +137,23 @@ impl Durable {
 
             let before_ms = self.clock_ms();
             // Scripts run a little before the entry's time, and may need a key that has expired since.
-            let keys_max = if execution.batch.read_set.is_some() { 0 } else { EXPIRED_PER_BATCH };
+            let repeats_speculation = execution.batch.read_set.is_some() || execution.is_rehearsed;
+            let keys_max = if repeats_speculation { 0 } else { EXPIRED_PER_BATCH };
             self.advance(execution.stamp).expire(expiry_ms, keys_max);
             execution.begin(&mut self.keyspace, &self.locked_keys, before_ms);
         }
         execution.proceed(&mut self.keyspace, budget)
+    }
+
+    /// Runs a `MULTI` that has passed [`Self::check`] as an entry with this stamp would, and undoes it.
+    pub(crate) fn speculate(&mut self, batch: Batch, stamp: Stamp) -> Replies {
+        let before_ms = self.clock_ms();
+        let speculation = self.advance(stamp).begin_speculation();
+        let mut execution = BatchExecution::checked(batch, stamp, ReplyPolicy::Keep);
+        execution.begin(&mut self.keyspace, &self.locked_keys, before_ms);
+        execution.proceed(&mut self.keyspace, &mut { Budget::UNLIMITED });
+        self.keyspace.end_speculation(speculation);
+        execution.into_replies()
     }
 
     /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches or sections, it

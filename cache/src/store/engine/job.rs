@@ -14,6 +14,7 @@ use triune_member::store::{Context, Ticket};
 
 use super::long_read::Reading;
 use super::taken_rows::TakenRows;
+use super::voter::Ballot;
 use super::{CacheReply, CacheStore, Input};
 use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;
@@ -28,6 +29,7 @@ use crate::{Budget, Eviction, Loan, Replies};
 pub(super) enum Work {
     Batch(Box<BatchExecution>),
     Txn(Box<Commit>),
+    Vote(Box<Ballot>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
     Step { step: Step, stamp: Stamp, reply_policy: ReplyPolicy },
@@ -69,6 +71,7 @@ pub(super) struct OffloadedKeyspace {
 pub(super) enum Applied {
     Batch(Box<BatchExecution>),
     Txn(Box<Commit>),
+    Vote(Box<Ballot>),
     Other(CacheReply),
 }
 
@@ -107,6 +110,7 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
     let is_covered = match work.as_mut()? {
         Work::Batch(execution) => durable.resume(execution, budget),
         Work::Txn(commit) => durable.resume_commit(commit, budget),
+        Work::Vote(ballot) => budget.spend(|| ballot.cost(durable)),
         Work::Step { step, stamp, .. } => budget.spend(|| durable.step_cost(step, *stamp)),
         Work::Expire(keys_max, stamp) => budget.spend(|| durable.expiry_cost(stamp.now_ms, *keys_max)),
         // An eviction names only a few milliseconds' worth of keys.
@@ -119,6 +123,10 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
     Some(match work.take()? {
         Work::Batch(execution) => Applied::Batch(execution),
         Work::Txn(commit) => Applied::Txn(commit),
+        Work::Vote(mut ballot) => {
+            ballot.fill_in(durable);
+            Applied::Vote(ballot)
+        }
         Work::Step { step, stamp, reply_policy } => {
             Applied::Other(CacheReply::Step(durable.step(step, stamp, reply_policy)))
         }

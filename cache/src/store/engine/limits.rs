@@ -29,6 +29,6 @@ pub const INVALIDATION_WINDOW_MS: Limit = Limit {
     help: "Time after an invalidation in which new values of the key expire early",
 };
 
-pub(crate) fn of_marks(values: &LimitValues) -> MarkLimits {
-    MarkLimits { window_ms: values.get(INVALIDATION_WINDOW_MS), bytes_max: values.len(MARK_BYTES) }
+pub(crate) fn of_marks(values: &LimitValues, current: MarkLimits) -> MarkLimits {
+    MarkLimits { window_ms: values.get(INVALIDATION_WINDOW_MS), bytes_max: values.len(MARK_BYTES), ..current }
 }

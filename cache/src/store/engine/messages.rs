@@ -150,8 +150,6 @@ pub struct Report {
     pub hits: u64,
     /// Keyspace misses on this member's replicas.
     pub misses: u64,
-    /// The marks of invalidated keys that this member's replicas have dropped early.
-    pub dropped_marks: u64,
 }
 
 /// This member's settings.

@@ -49,6 +49,8 @@ use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use triune_member::ClusterVersion;
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::limits::footprint::{Footprint, FootprintLimit};
@@ -66,8 +68,8 @@ use triune_txn::global::{Decisions, RetryReason};
 use crate::Stats;
 use crate::model::partition::{Ownership, Routing};
 use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
-use crate::store::txn::{Commit, Prepare, Txn, TxnError};
-use crate::{Batch, Budget, DATABASES, End, Replies};
+use crate::store::txn::{Commit, FailedStep, TxnError};
+use crate::{Batch, Budget, DATABASES, End, MarkLimits, Replies};
 use active_expiry::ActiveExpiry;
 use background::Background;
 use evictor::Evictor;
@@ -87,6 +89,7 @@ use prepared::{Committed, PreparedLocks};
 pub use size::KeyspaceSize;
 pub(crate) use size::{DatabaseSizes, ReplicaSizes};
 use taken_rows::TakenRows;
+use voter::Ballot;
 
 /// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
@@ -129,7 +132,7 @@ pub struct CacheStore {
     budget: Budget,
     /// The rest of the paused operation, unless a job has it.
     work: Option<Work>,
-    /// The result of the running operation, if a job has brought it back or it needed no work.
+    /// The result of the running operation, if a job has brought it back.
     applied: Option<Applied>,
     /// The caller of the running operation, if it waits at this member.
     ticket: Option<Ticket>,
@@ -137,8 +140,8 @@ pub struct CacheStore {
     seed: u64,
     /// The limit `cache.work_max`, in the unit of the setting.
     work_max: u64,
-    /// The limit `cache.invalidation_bytes_max`, for the member's status.
-    mark_bytes_max: u64,
+    /// They come from the replicated limits and from the cluster version.
+    mark_limits: MarkLimits,
     /// The limit `cache.fill_bytes_max`, for the member's status.
     fill_bytes_max: u64,
     /// The highest estimate of a recent write, for the member's status.
@@ -233,7 +236,7 @@ impl Engine for CacheStore {
             ticket: None,
             seed: 0,
             work_max: u64::MAX,
-            mark_bytes_max: limits::MARK_BYTES.default,
+            mark_limits: MarkLimits::DEFAULT,
             fill_bytes_max: limits::FILL_BYTES.default,
             peak_work: 0,
             peak_forgotten_at: Nanos::ZERO,
@@ -284,13 +287,9 @@ impl Engine for CacheStore {
 
         let reply_policy = ReplyPolicy::collect_if(origin.ticket.is_some());
         self.work = Some(match op {
-            Op::Finish(finish) => return Ok(self.finish_prepared(cx, origin, finish)),
+            Op::Finish(finish) => return self.finish_prepared(cx, origin, finish),
             // Phase 1 of two-phase commit only votes and locks the keys. `Op::Finish` runs the branch later.
-            Op::Txn(txn @ Txn { prepare: Some(Prepare { id, .. }), .. }) => {
-                let vote = self.vote(origin, id, txn, succeeded);
-                self.applied = Some(Applied::Other(CacheReply::Vote(vote)));
-                return Ok(self.advance(cx));
-            }
+            Op::Txn(txn) if txn.prepare.is_some() => Work::Vote(Box::new(Ballot::new(txn, succeeded, stamp))),
             Op::Batch(batch) => {
                 // Its sender may retry immediately, and must not wait for the release of a lock.
                 if batch.is_stale && origin.ticket.is_some() {
@@ -312,7 +311,12 @@ impl Engine for CacheStore {
             Op::Step(step) => Work::Step { step, stamp, reply_policy },
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
-        Ok(self.advance(cx))
+        self.advance(cx)
+    }
+
+    fn encode_reply(reply: &CacheReply, bytes_max: usize) -> Option<Bytes> {
+        let CacheReply::Txn(results) = reply else { return None };
+        participant::encode_results(results, bytes_max)
     }
 
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<CacheReply> {
@@ -384,7 +388,7 @@ impl Preconditions for CacheStore {
 impl Resumable for CacheStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         self.budget = self.turn_budget;
-        let step = self.advance(cx);
+        let step = self.advance(cx)?;
         // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
         if let Some(work) = self.work.take() {
             self.offloaded_stats = self.stats();
@@ -445,6 +449,10 @@ impl LocalWork for CacheStore {
         match notice {
             Notice::Leader(_) => self.announce(cx),
             Notice::Allowance(allowance) => self.shared_limit.allowance = allowance,
+            Notice::ClusterVersion(version) => {
+                self.mark_limits.drops_oldest = version < ClusterVersion::ATOMIC_COMMIT;
+                self.durable.set_mark_limits(self.mark_limits);
+            }
             Notice::Rewound(_) => self.durable.revoke_all_fills(),
             Notice::WallTimeOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
@@ -527,8 +535,8 @@ impl Resources for CacheStore {
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
         self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
         self.fill_bytes_max = limits.get(limits::FILL_BYTES);
-        self.mark_bytes_max = limits.get(limits::MARK_BYTES);
-        self.durable.set_mark_limits(limits::of_marks(limits));
+        self.mark_limits = limits::of_marks(limits, self.mark_limits);
+        self.durable.set_mark_limits(self.mark_limits);
     }
 
     /// An estimate: a key's rows are about as large as its value in memory.
@@ -576,8 +584,7 @@ impl Diagnostics for CacheStore {
         report.evicted += stats.evicted;
         report.hits += stats.hits;
         report.misses += stats.misses;
-        report.dropped_marks += stats.dropped_marks;
-        status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
+        status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_limits.bytes_max as u64);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         status.usage.record(limits::FILL_BYTES.name, self.durable.keyspace().fill_bytes() as u64, self.fill_bytes_max);
         if maxmemory > 0 {
@@ -611,26 +618,27 @@ impl MultiGroup for CacheStore {
 impl CacheStore {
     /// Continues the running operation within the turn's budget. Once it has finished, notifies the service of the
     /// changes.
-    fn advance(&mut self, cx: &mut Context<Self>) -> Step<CacheReply> {
+    fn advance(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         let applied = match self.applied.take() {
             Some(applied) => Some(applied),
             None => job::advance(&mut self.work, &mut self.durable, &mut self.budget),
         };
         let answer = match applied {
-            None => return Step::Paused,
+            None => return Ok(Step::Paused),
             Some(Applied::Batch(execution)) => self.finish_batch(cx, *execution),
             Some(Applied::Txn(commit)) => {
                 self.record_work(cx.now, commit.work());
                 let publications = commit.publications();
+                let results = commit.finish().map_err(RequestError::from)?;
                 if !publications.is_empty() {
                     cx.emit(Event::Published(publications));
                 }
-                let results = commit.finish();
                 if let Some(committed) = self.keeps_results.take() {
                     self.prepared.keep_results(cx.now, committed, &results);
                 }
                 Some(CacheReply::Txn(results))
             }
+            Some(Applied::Vote(ballot)) => Some(CacheReply::Vote(self.vote(*ballot))),
             Some(Applied::Other(answer)) => Some(answer),
         };
 
@@ -653,7 +661,7 @@ impl CacheStore {
         if ready.as_ref().is_none_or(|keys| !keys.is_empty()) {
             cx.emit(Event::Ready(ready));
         }
-        answer.map_or(Step::Reading, Step::Done)
+        Ok(answer.map_or(Step::Reading, Step::Done))
     }
 
     /// Returns the response to a batch, or `None` for a long read, which completes later.
@@ -774,12 +782,21 @@ impl CacheStore {
 /// Returns the rejection that the caller of a transaction gets for this error.
 pub fn rejection(error: TxnError) -> RequestError {
     match error {
-        TxnError::OutOfMemory => RequestError::Exhausted(error.to_string().into()),
+        TxnError::OutOfMemory | TxnError::MarksFull => RequestError::Exhausted(error.to_string().into()),
         // The entry has no outcome of its scripts. Nothing ran, so a retry is safe.
         TxnError::NotEvaluated => RequestError::NoLeader,
         TxnError::OtherGroup => RetryReason::Moved.into(),
         TxnError::Stale => RetryReason::Stale.into(),
         _ => RequestError::Invalid(error.to_string().into()),
+    }
+}
+
+impl From<FailedStep> for RequestError {
+    fn from(failed: FailedStep) -> Self {
+        match failed {
+            FailedStep::Rejected(error) => rejection(error),
+            FailedStep::Command(reason) => Self::Invalid(reason.into()),
+        }
     }
 }
 

@@ -11,11 +11,13 @@ use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
+use prost::Message;
 use triune_member::MemberClient;
 use triune_member::api::{Call, FIRST_GROUP, RequestError};
-use triune_member::store::{self, Reply};
+use triune_member::store::{self, KeptReplies, Reply};
 use triune_transport::{GroupId, Nanos};
-use triune_txn::global::{self, Branch, ForwardedCall, Participant, Shares, Splitter, Vote};
+use triune_txn::global::{self, Branch, ForwardedCall, Order, Participant, Shares, Splitter, Vote};
 
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, rejection};
@@ -27,6 +29,8 @@ impl Participant for Txn {
     type Results = Vec<StepResult>;
 
     const SPLITTER: Option<&'static dyn Splitter> = Some(&BySlot);
+    // The rehearsal of the commands can still reject the transaction.
+    const ORDER: Order = Order::First;
 
     fn steps(&mut self, branch: Branch) -> &mut Vec<Step> {
         match branch {
@@ -36,11 +40,25 @@ impl Participant for Txn {
     }
 
     fn into_op(self) -> store::Op {
-        Op::Txn(self).into()
+        Op::Txn(Self { is_atomic: self.is_atomic.or(Some(true)), ..self }).into()
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
         if let CacheReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
+    }
+
+    fn recall(kept: &KeptReplies, elsewhere: &Bytes) -> Option<Reply> {
+        let at_home = kept.get::<CacheStore, _>().map(|KeptResults(results)| results);
+        if elsewhere.is_empty() {
+            return at_home.map(|results| Reply::of(CacheReply::Txn(results)));
+        }
+        let mut at_home = at_home.into_iter().flatten();
+        let mut merged = Vec::new();
+        for KeptStep { name, parts } in KeptSteps::decode(elsewhere.clone()).ok()?.0 {
+            let parts = parts.into_iter().map(|KeptPart(result)| result.or_else(|| at_home.next()));
+            merged.push(Step::merge_named(&name, parts.collect::<Option<_>>()?));
+        }
+        Some(Reply::of(CacheReply::Txn(merged)))
     }
 
     fn is_spread(&self, member_client: &MemberClient) -> bool {
@@ -55,6 +73,30 @@ impl Participant for Txn {
         }
         Ok(())
     }
+}
+
+/// The results of one group, as they are kept for a repeat.
+#[derive(Message)]
+struct KeptResults(#[prost(message, repeated, tag = "1")] Vec<StepResult>);
+
+/// The steps of a transaction across groups, as they are kept for a repeat. The slots may have moved by then.
+#[derive(Message)]
+struct KeptSteps(#[prost(message, repeated, tag = "1")] Vec<KeptStep>);
+
+#[derive(Message)]
+struct KeptStep {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(message, repeated, tag = "2")]
+    parts: Vec<KeptPart>,
+}
+
+/// The result of one part of a step. `None` represents the next result of the deciding group.
+#[derive(Message)]
+struct KeptPart(#[prost(message, optional, tag = "1")] Option<StepResult>);
+
+pub(super) fn encode_results(results: &[StepResult], bytes_max: usize) -> Option<Bytes> {
+    KeptReplies::encode_within(&KeptResults(results.to_vec()), bytes_max)
 }
 
 /// The server's `maxmemory`, which `CONFIG SET` can change, as an extension of the `MemberClient`. 0 means no limit.
@@ -177,6 +219,18 @@ impl Shares for SlotShares {
 
     fn finish(&self, id: u64, outcome: Option<Branch>) -> store::Op {
         Op::Finish(Finish::by_coordinator(id, outcome)).into()
+    }
+
+    fn keep(&self, votes: &BTreeMap<GroupId, Vote>) -> Option<Bytes> {
+        let mut results = BTreeMap::new();
+        for (group, vote) in votes {
+            results.insert(group, KeptResults::decode(vote.results.clone()?).ok()?.0.into_iter());
+        }
+        let steps = self.success.iter().map(|(step, groups)| {
+            let parts = groups.iter().map(|group| KeptPart(results.get_mut(group).and_then(Iterator::next)));
+            KeptStep { name: step.name().to_vec(), parts: parts.collect() }
+        });
+        KeptReplies::encode_within(&KeptSteps(steps.collect()), KeptReplies::BYTES_MAX)
     }
 
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply> {

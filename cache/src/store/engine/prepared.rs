@@ -23,7 +23,7 @@ use triune_transport::Nanos;
 use triune_txn::global::{self, PreparedTxn, RetryReason};
 
 use super::messages::Report;
-use crate::store::durable::LockedKeys;
+use crate::store::durable::{LockedKeys, Stamp};
 use crate::store::txn::{Prepare, StepResult, Txn};
 
 /// The prepared transactions of one replica.
@@ -68,6 +68,9 @@ pub(super) struct Prepared {
     serial: u64,
     #[prost(uint64, tag = "3")]
     pub(super) voted_at_ms: u64,
+    /// The seed with which the vote has rehearsed an atomic transaction.
+    #[prost(fixed64, optional, tag = "4")]
+    pub(super) seed: Option<u64>,
 }
 
 /// Identifies a commit whose results its coordinator may request later.
@@ -127,10 +130,12 @@ impl PreparedLocks {
     }
 
     /// Locks the keys of a transaction that has voted, and returns its serial.
-    pub(super) fn insert(&mut self, keys: &mut LockedKeys, id: u64, txn: Txn, now_ms: u64) -> u64 {
+    pub(super) fn insert(&mut self, keys: &mut LockedKeys, txn: Txn, Stamp { now_ms, seed }: Stamp) -> u64 {
+        let id = txn.prepare.expect("only a prepare votes").id;
+        let seed = txn.aborts_on_error().then_some(seed);
         keys.insert(txn.key_names(), now_ms);
         self.last_serial += 1;
-        self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms });
+        self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms, seed });
         self.changed.insert(id);
         self.last_serial
     }

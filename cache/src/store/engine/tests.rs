@@ -78,7 +78,7 @@ impl Replica {
         replica.1 = 50;
         let append = txn::Step::command(8, &["APPEND", "k", "b"].map(Bytes::from)).unwrap();
         let vote = replica.apply(Op::Txn(prepared(1, Txn::new(vec![], vec![append], vec![]))));
-        assert_eq!(vote, Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: vec![] })));
+        assert_eq!(vote, Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: vec![], results: None })));
         replica
     }
 

@@ -4,19 +4,21 @@
 //! compares hold, and vetoes each branch that could not run here. After that the group must be able to commit any
 //! branch that it has not vetoed.
 //!
-//! `CacheStore` calls `check_txn` and `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
+//! `CacheStore` calls `check_txn`, fills in a [`Ballot`] and calls `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
 //! from the coordinator. If it is late, the group's leader looks up the outcome and logs it, which is called recovery.
 
+use bytes::Bytes;
 use triune_member::api::RequestError;
-use triune_member::store::{Context, Origin, Step};
+use triune_member::store::{Context, KeptReplies, Origin, Outcome, Step};
 use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::job::Work;
 use super::op::Finish;
+use super::participant::encode_results;
 use super::prepared::{Committed, Prepared};
 use super::{CacheReply, CacheStore, Event, Op, rejection};
 use crate::model::partition;
-use crate::store::durable::{ReplyPolicy, Stamp};
+use crate::store::durable::{Durable, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Txn, TxnError};
 
 impl Voter for CacheStore {
@@ -30,6 +32,51 @@ impl Voter for CacheStore {
 
     fn finish(id: u64, outcome: Option<Branch>) -> Op {
         Op::Finish(Finish::by_recovery(id, outcome))
+    }
+}
+
+/// A prepare that is being applied. Its rehearsals can be too long for a turn.
+#[derive(Debug)]
+pub(super) struct Ballot {
+    txn: Txn,
+    compares_hold: bool,
+    stamp: Stamp,
+    vetoes: Vec<(Branch, RequestError)>,
+    results: Option<Bytes>,
+}
+
+impl Ballot {
+    pub(super) const fn new(txn: Txn, compares_hold: bool, stamp: Stamp) -> Self {
+        Self { txn, compares_hold, stamp, vetoes: Vec::new(), results: None }
+    }
+
+    /// Estimates [`Self::fill_in`].
+    pub(super) fn cost(&self, durable: &Durable) -> u64 {
+        let rehearsed = [true, false].into_iter().filter(|succeeded| self.txn.needs_rehearsal(*succeeded));
+        rehearsed
+            .map(|succeeded| durable.rehearsal_cost(&self.txn, succeeded, self.stamp.now_ms))
+            .fold(0, u64::saturating_add)
+    }
+
+    /// Finds the branches that cannot run, and the results of the success branch.
+    pub(super) fn fill_in(&mut self, durable: &mut Durable) {
+        let Self { txn, stamp, vetoes, results, .. } = self;
+        let checks = [true, false].map(|succeeded| (succeeded, durable.check(txn, succeeded, stamp.now_ms)));
+        // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
+        durable.expire_before_vote(txn.keys(), *stamp);
+
+        for (succeeded, check) in checks {
+            let branch = Branch::of(succeeded);
+            if let Err(error) = check {
+                vetoes.push((branch, explained(error, txn)));
+            } else if txn.has_foreseeable_results(succeeded) {
+                match durable.rehearse(txn, succeeded, *stamp) {
+                    Ok(rehearsed) if succeeded => *results = encode_results(&rehearsed, KeptReplies::BYTES_MAX),
+                    Ok(_) => {}
+                    Err(failed) => vetoes.push((branch, failed.into())),
+                }
+            }
+        }
     }
 }
 
@@ -55,21 +102,11 @@ impl CacheStore {
         }
     }
 
-    /// Applies a prepare, which is phase 1: finds the branches that cannot run, and locks the keys.
-    pub(super) fn vote(&mut self, origin: &Origin, id: u64, txn: Txn, compares_hold: bool) -> Vote {
-        let now_ms = origin.stamp_ms;
-        let mut vetoes = Vec::new();
-        for succeeded in [true, false] {
-            if let Err(error) = self.durable.check(&txn, succeeded, now_ms) {
-                vetoes.push((Branch::of(succeeded), explained(error, &txn)));
-            }
-        }
-
-        // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
-        self.durable.expire_before_vote(txn.keys(), Stamp { now_ms, seed: origin.seed });
-
-        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms);
-        Vote { serial, compares_hold, vetoes }
+    /// Completes a prepare, which is phase 1: locks the keys.
+    pub(super) fn vote(&mut self, ballot: Ballot) -> Vote {
+        let Ballot { txn, compares_hold, stamp, vetoes, results } = ballot;
+        let serial = self.prepared.insert(self.durable.locked_keys_mut(), txn, stamp);
+        Vote { serial, compares_hold, vetoes, results }
     }
 
     /// Applies a commit or an abort, which is phase 2: releases the keys, and runs the branch if there is one.
@@ -78,27 +115,28 @@ impl CacheStore {
         cx: &mut Context<Self>,
         origin: &Origin,
         finish: Finish,
-    ) -> Step<CacheReply> {
+    ) -> Outcome<CacheReply> {
         let Finish { id, succeeded, is_from_coordinator } = finish;
-        let Some(Prepared { txn, voted_at_ms, .. }) = self.prepared.remove(self.durable.locked_keys_mut(), id) else {
+        let Some(Prepared { txn, voted_at_ms, seed, .. }) = self.prepared.remove(self.durable.locked_keys_mut(), id)
+        else {
             // The transaction has finished already. If it has committed, its results wait for the coordinator.
             let results = if is_from_coordinator { self.prepared.results_of(id) } else { None };
-            return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
+            return Ok(Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn)));
         };
 
         self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
         self.lock_queue.released(cx.now, self.durable.locked_keys());
         self.notify_locks_released(cx);
 
-        let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
+        let Some(succeeded) = succeeded else { return Ok(Step::Done(CacheReply::Done)) };
         // The coordinator's commit finds no transaction if recovery has been first, or if it is repeated after a failover.
         // Its client still wants the results, and may get them from any later leader, so every replica keeps them.
         self.keeps_results = Some(Committed { id, is_from_coordinator });
         self.tracker = txn.tracker;
-        // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
-        let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
+        // The branch runs with the stamp of its vote, so that it finds the same keys and makes the same random choices.
+        let stamp = Stamp { now_ms: voted_at_ms, seed: seed.unwrap_or(origin.seed) };
         let reply_policy = if origin.ticket.is_some() { ReplyPolicy::Collect } else { ReplyPolicy::Keep };
-        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))));
+        self.work = Some(Work::Txn(Box::new(Commit::after_vote(txn, succeeded, stamp, reply_policy))));
         self.advance(cx)
     }
 

@@ -16,9 +16,7 @@ use crate::model::resp::{Protocol, Writer, encode_request};
 use crate::store::durable::Batch;
 
 impl Step {
-    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
-    ///
-    /// In a branch with a command, a [read](Self::get) of a key that is not a string is not an error, and has no value.
+    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block. See [`Txn::is_atomic`] for errors.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
@@ -95,7 +93,17 @@ impl Step {
     }
 
     /// Combines the results of the steps from [`Self::split`], in their order, into the result of this one.
-    pub fn merge(&self, mut parts: Vec<StepResult>) -> StepResult {
+    pub fn merge(&self, parts: Vec<StepResult>) -> StepResult {
+        Self::merge_named(self.name(), parts)
+    }
+
+    /// The name of the step's command, or nothing.
+    pub(crate) fn name(&self) -> &[u8] {
+        self.args.first().map_or(&[], |name| name)
+    }
+
+    /// Like [`Self::merge`], for a step with this [name](Self::name).
+    pub(crate) fn merge_named(name: &[u8], mut parts: Vec<StepResult>) -> StepResult {
         if let Some(failed) = parts.iter().position(|part| part.reply.starts_with(b"-")) {
             return parts.swap_remove(failed);
         }
@@ -103,7 +111,7 @@ impl Step {
         let mut reply = Vec::new();
         // Arrays and integers are the same in both protocols.
         let mut out = Writer::new(&mut reply, Protocol::Resp2);
-        match self.request().filter(|_| parts.len() > 1).map(|(command, _)| command.name) {
+        match Command::find(name).filter(|_| parts.len() > 1).map(|command| command.name) {
             None | Some("mset") => return parts.pop().unwrap_or_default(),
             Some("mget") => {
                 out.array(parts.len());

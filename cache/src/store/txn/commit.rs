@@ -4,13 +4,14 @@
 //!
 //! If a branch has scripts, the leader has run its steps, and a replica replays only their writes.
 //!
-//! All rejections come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
+//! All rejections come before any store has changed: from [`Durable::check`], or from the rehearsal with which a
+//! [`Commit`] begins. After that it cannot fail.
 
 use bytes::Bytes;
 
 use super::Step;
 use super::{Compare, Watched, database};
-use super::{StepResult, Txn, TxnError};
+use super::{FailedStep, StepResult, Txn, TxnError};
 use crate::model::command::Flags;
 use crate::model::databases::DATABASES;
 use crate::model::publication::Publication;
@@ -25,8 +26,10 @@ pub struct Commit {
     replies_wanted: bool,
     /// The steps as a batch. `None` if the branch has no command.
     commands: Option<Commands>,
-    /// The results of the steps, if the branch has no commands.
-    results: Vec<StepResult>,
+    /// Whether the rehearsal has yet to run.
+    needs_rehearsal: bool,
+    /// The results of the steps, if they are known before the commands run, or if the branch has none.
+    results: Option<Result<Vec<StepResult>, FailedStep>>,
 }
 
 /// The steps of a branch that has Redis commands.
@@ -41,24 +44,26 @@ struct Commands {
 impl Commit {
     /// Prepares to run a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
     ///
-    /// With [`ReplyPolicy::Discard`], commands that only read are skipped, and no step has a result.
+    /// With [`ReplyPolicy::Discard`], commands that only read are skipped. Only an atomic transaction has results then.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
+        Self {
+            needs_rehearsal: txn.needs_rehearsal(succeeded),
+            ..Self::after_vote(txn, succeeded, stamp, reply_policy)
+        }
+    }
+
+    /// Like [`Self::new`], for a branch that its vote has rehearsed with the same stamp.
+    pub(crate) fn after_vote(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
         let batch = match txn.script_outcome(succeeded) {
             Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
             None => txn.batch(succeeded),
         };
-        let commands = batch.map(|(batch, positions)| Commands {
-            execution: BatchExecution::checked(batch, stamp, reply_policy),
-            positions,
-        });
-        Self {
-            txn,
-            succeeded,
-            stamp,
-            replies_wanted: reply_policy != ReplyPolicy::Discard,
-            commands,
-            results: Vec::new(),
-        }
+        let start = if txn.needs_rehearsal(succeeded) { BatchExecution::rehearsed } else { BatchExecution::checked };
+        let commands =
+            batch.map(|(batch, positions)| Commands { execution: start(batch, stamp, reply_policy), positions });
+        // Every replica keeps the results if the transaction has an id.
+        let replies_wanted = reply_policy != ReplyPolicy::Discard || txn.aborts_on_error();
+        Self { txn, succeeded, stamp, replies_wanted, commands, needs_rehearsal: false, results: None }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
@@ -72,27 +77,49 @@ impl Commit {
     }
 
     /// Returns a result for each step of the branch, once it has run. It is empty unless replies are wanted.
-    pub(crate) fn finish(self) -> Vec<StepResult> {
+    pub(crate) fn finish(self) -> Result<Vec<StepResult>, FailedStep> {
         let Self { txn, succeeded, replies_wanted, commands, results, .. } = self;
-        if !replies_wanted {
-            return Vec::new();
+        if let Some(results) = results {
+            return results;
         }
-        let on_keys = match commands {
-            Some(Commands { execution, positions }) => {
-                let replies = match txn.script_outcome(succeeded) {
-                    Some(outcome) => outcome.replies.clone(),
-                    None => replies_at(execution.into_replies(), &positions),
-                };
-                let steps = txn.steps(succeeded).zip(replies);
-                steps.map(|((_, step), reply)| step.result(reply)).collect()
-            }
-            None => results,
+        let Some(Commands { execution, positions }) = commands.filter(|_| replies_wanted) else {
+            return Ok(Vec::new());
         };
+        let replies = match txn.script_outcome(succeeded) {
+            Some(outcome) => outcome.replies.clone(),
+            None => replies_at(execution.into_replies(), &positions),
+        };
+        Ok(txn.results(succeeded, replies))
+    }
+}
 
-        // `PUBLISH` has an empty result.
-        let mut on_keys = on_keys.into_iter();
+impl Txn {
+    /// Turns the replies to [`Self::steps`] into a result for each step of the branch.
+    pub(super) fn results(&self, succeeded: bool, replies: Vec<Bytes>) -> Vec<StepResult> {
+        self.with_publications(
+            succeeded,
+            self.steps(succeeded).zip(replies).map(|((_, step), reply)| step.result(reply)),
+        )
+    }
+
+    /// Adds an empty result for each `PUBLISH` to those of the steps on keys.
+    fn with_publications(&self, succeeded: bool, mut on_keys: impl Iterator<Item = StepResult>) -> Vec<StepResult> {
         let result = |step: &Step| if step.is_publish() { None } else { on_keys.next() };
-        txn.branch(succeeded).iter().map(result).map(Option::unwrap_or_default).collect()
+        self.branch(succeeded).iter().map(result).map(Option::unwrap_or_default).collect()
+    }
+
+    /// Counts the keys that the branch invalidates.
+    fn invalidations(&self, succeeded: bool) -> usize {
+        if let Some(outcome) = self.script_outcome(succeeded) {
+            let mut count = 0;
+            outcome.writes.for_each_call(0, |call| {
+                count += if call.command.name == "invalidate" { call.args.len() - 1 } else { 0 };
+                true
+            });
+            return count;
+        }
+        let commands = self.branch(succeeded).iter().filter_map(|step| step.args.split_first());
+        commands.filter(|(name, _)| name.eq_ignore_ascii_case(b"invalidate")).map(|(_, keys)| keys.len()).sum()
     }
 }
 
@@ -129,6 +156,9 @@ impl Durable {
             return Err(TxnError::OtherGroup);
         }
         self.check_scripts(txn, succeeded, now_ms)?;
+        if !keyspace.has_room_for_marks(|| txn.invalidations(succeeded)) {
+            return Err(TxnError::MarksFull);
+        }
 
         // A limit of 0 means none. Writes may exceed any other by the headroom, while the leader evicts.
         let bytes_max = txn.group_bytes_max.unwrap_or(txn.bytes_max);
@@ -159,21 +189,31 @@ impl Durable {
     /// Checks a branch, writes its keys, and returns a result for each of its steps.
     ///
     /// # Errors
-    /// Exactly when [`Self::check`] fails.
+    /// If [`Self::check`] or the rehearsal fails.
     #[cfg(feature = "testing")]
-    pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
-        self.check(txn, succeeded, stamp.now_ms)?;
+    pub fn commit(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, FailedStep> {
+        self.check(txn, succeeded, stamp.now_ms).map_err(FailedStep::Rejected)?;
         let mut commit = Commit::new(txn.clone(), succeeded, stamp, ReplyPolicy::Collect);
         self.resume_commit(&mut commit, &mut { Budget::UNLIMITED });
-        Ok(commit.finish())
+        commit.finish()
     }
 
     /// Writes the keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, succeeded, stamp, replies_wanted, commands, results } = commit;
+        let Commit { txn, succeeded, stamp, replies_wanted, commands, needs_rehearsal, results } = commit;
         self.advance(*stamp);
 
+        if *needs_rehearsal {
+            // A speculation cannot pause.
+            if !budget.spend(|| self.rehearsal_cost(txn, *succeeded, stamp.now_ms)) {
+                return false;
+            }
+            *needs_rehearsal = false;
+            if results.insert(self.rehearse(txn, *succeeded, *stamp)).is_err() {
+                return true;
+            }
+        }
         if let Some(Commands { execution, .. }) = commands {
             return self.resume(execution, budget);
         }
@@ -181,7 +221,8 @@ impl Durable {
             return false;
         }
         if *replies_wanted {
-            *results = txn.preview(self.keyspace(), *succeeded, stamp.now_ms).expect("the branch was checked");
+            let on_keys = txn.preview(self.keyspace(), *succeeded, stamp.now_ms).expect("the branch was checked");
+            *results = Some(Ok(txn.with_publications(*succeeded, on_keys.into_iter())));
         }
         txn.write(self.advance(*stamp), *succeeded, stamp.now_ms);
         true
@@ -195,7 +236,7 @@ impl Durable {
 }
 
 /// Picks the replies at these positions.
-fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<Bytes> {
+pub(super) fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<Bytes> {
     let bytes = Bytes::from(bytes);
     let reply = |at: usize| {
         let start = at.checked_sub(1).map_or(Some(&0), |before| ends.get(before))?;

@@ -7,18 +7,21 @@
 //!
 //! Wherever a function takes `succeeded`, true selects the success branch and false the failure branch.
 //!
-//! A step can be a Redis command. Those of a branch run like the body of a `MULTI`.
+//! A step can be a Redis command. Those of a branch run like the body of a `MULTI`, after a rehearsal has
+//! shown that none of them fails.
 //! `scripts.rs` has Lua and `PUBLISH`.
 
 mod commands;
 mod commit;
 mod preview;
+mod rehearsal;
 mod scripts;
 
 use bytes::Bytes;
 use triune_transport::GroupId;
 
 pub use self::commit::Commit;
+pub use self::rehearsal::FailedStep;
 pub use self::scripts::Scripts;
 pub(crate) use self::scripts::SpeculativeResult;
 use crate::model::acl::{Denial, Rules};
@@ -84,6 +87,10 @@ pub struct Txn {
     /// TTL even under a key that was just invalidated.
     #[prost(bool, tag = "19")]
     pub is_from_source: bool,
+    /// Whether the error of a command rejects the whole transaction. If not, it is only that command's reply, as in a
+    /// plain `MULTI`. A commit turns `None` into true. In the log, `None` counts as false.
+    #[prost(bool, optional, tag = "20")]
+    pub is_atomic: Option<bool>,
 }
 
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
@@ -177,7 +184,7 @@ pub struct StepResult {
     /// Set if the key existed and the step requested its value.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
-    /// The RESP reply to a [command](Step::command), which may be an error. Empty for other steps.
+    /// The RESP reply to a [command](Step::command). Empty for other steps.
     #[prost(bytes = "bytes", tag = "3")]
     pub reply: Bytes,
 }
@@ -213,9 +220,9 @@ pub enum TxnError {
     /// A key has changed since a script has used it, or the transaction has waited too long behind a script. Retry.
     #[error("the transaction waited too long behind a script, or a key of its own scripts has changed; try again")]
     Stale = 23,
-    /// A script was stopped or has exceeded a limit, or an [unattended](Scripts::unattended) one has ended with an
-    /// error. Correct it.
-    #[error("a script has failed, and nothing was changed")]
+    /// A script was stopped or has exceeded a limit, or a step of an [atomic](Txn::is_atomic) transaction with scripts
+    /// has failed. Correct it.
+    #[error("a transaction with a script has failed, and nothing was changed")]
     ScriptFailed = 26,
     /// Move the script to the success branch, and call [`Txn::allow_scripts`].
     #[error("this branch of the transaction cannot have scripts")]
@@ -223,6 +230,9 @@ pub enum TxnError {
     /// Give the keys of each command and script one hash tag.
     #[error("the keys of one command or script must be in one group; give them the same hash tag")]
     StepAcrossGroups = 28,
+    /// Retry when the windows of earlier invalidations have ended.
+    #[error("{}", Error::MARKS_FULL)]
+    MarksFull = 29,
 }
 
 impl Txn {
@@ -283,6 +293,11 @@ impl Txn {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
         let steps = self.all_steps().filter(|step| !step.is_publish()).map(|step| step.db);
         guards.chain(steps)
+    }
+
+    /// Whether the error of a command rejects the whole transaction.
+    pub(crate) fn aborts_on_error(&self) -> bool {
+        self.is_atomic == Some(true)
     }
 
     const fn freshness(&self) -> Freshness {

@@ -74,8 +74,7 @@ pub(crate) struct SpeculativeResult<'a> {
 }
 
 impl Scripts {
-    /// For a transaction whose replies are not read. A script that ends with an error then makes the whole transaction
-    /// fail, and replies other than errors are dropped.
+    /// For a transaction whose replies are not read. They are dropped, so that they do not count towards its size.
     ///
     /// `rules` limits the commands that the scripts call. `None` allows all.
     pub fn unattended(rules: Option<&Rules>) -> Self {
@@ -174,8 +173,8 @@ impl Txn {
         outcome
     }
 
-    /// Picks the reply of each step from those of the speculation, or returns the error of an unattended
-    /// script.
+    /// Picks the reply of each step from those of the speculation, or returns the first error if that aborts the
+    /// transaction.
     fn replies_of_steps(&self, all_replies: &[&[u8]]) -> Result<Vec<Bytes>, String> {
         let is_unattended = self.scripts.as_ref().is_some_and(|scripts| scripts.is_unattended);
         let (_, positions) = self.batch_of(self.speculative_steps());
@@ -183,8 +182,8 @@ impl Txn {
         for (step, position) in self.speculative_steps().zip(positions).filter(|(step, _)| !step.is_publish()) {
             let reply = all_replies.get(position).copied().unwrap_or_default();
             match reply.strip_prefix(b"-") {
-                Some(error) if is_unattended && step.is_script() => return Err(error_text(error)),
-                None if is_unattended => replies.push(Bytes::new()),
+                Some(error) if self.aborts_on_error() => return Err(step.describe_failure(error)),
+                _ if is_unattended => replies.push(Bytes::new()),
                 _ => replies.push(Bytes::copy_from_slice(reply)),
             }
         }
@@ -238,7 +237,7 @@ impl Durable {
 }
 
 /// Turns a Redis error into a reason for the log. A script chooses its own error, so that can have any length.
-fn error_text(error: &[u8]) -> String {
+pub(super) fn error_text(error: &[u8]) -> String {
     String::from_utf8_lossy(error.get(..FAILURE_BYTES_MAX).unwrap_or(error).trim_ascii_end()).into_owned()
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_cache::internal::acl::Rules;
-use triune_cache::internal::txn::{Prepare, Scripts, Step, Txn, TxnError, TxnId};
+use triune_cache::internal::txn::{FailedStep, Prepare, Scripts, Step, Txn, TxnError, TxnId};
 use triune_cache::testing::{Commit, ReplyPolicy, Stamp};
 
 use super::*;
@@ -22,7 +22,7 @@ fn unattended(rules: Option<&Rules>, commands: &[&[&'static str]]) -> Txn {
     let step = |args: &&[&'static str]| Step::any_command(9, &Vec::from_iter(args.iter().copied().map(Bytes::from)));
     let mut txn = Txn::new(vec![], commands.iter().map(|args| step(args).unwrap()).collect(), vec![]);
     txn.allow_scripts(Some(Box::new(Scripts::unattended(rules))));
-    txn
+    Txn { is_atomic: Some(true), ..txn }
 }
 
 impl Simulation {
@@ -59,7 +59,10 @@ impl Simulation {
     /// Applies the success branch, and has every member deliver its messages. Returns the replies.
     fn apply(&mut self, txn: &Txn) -> Result<String, TxnError> {
         let stamp = Stamp { now_ms: self.cluster.now.as_millis(), seed: 7 };
-        let results = self.log.replica.commit(txn, true, stamp)?;
+        let results = self.log.replica.commit(txn, true, stamp).map_err(|failed| match failed {
+            FailedStep::Rejected(error) => error,
+            FailedStep::Command(reason) => panic!("{reason}"),
+        })?;
         for member in 0..3 {
             self.cluster.step(
                 member,

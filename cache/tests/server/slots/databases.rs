@@ -158,7 +158,6 @@ fn database_0_on_the_cluster_port_is_the_one_that_it_serves() {
         format!("GET {{a}}x\r\n{copy}"),
         format!("MULTI;SELECT 0;{copy};EXEC"),
         format!("MULTI\r\n{copy}\r\nEXEC\r\nGET {{a}}x"),
-        format!("TXN.EXEC 6 {copy}"),
         #[cfg(feature = "lua")]
         "EVAL \"redis.call('select', 0) redis.call('copy', KEYS[1], KEYS[2], 'db', 0, 'replace')\" 2 {a}x {a}y"
             .to_owned(),
@@ -169,7 +168,7 @@ fn database_0_on_the_cluster_port_is_the_one_that_it_serves() {
         assert_eq!(sim.call(other, "GET {a}y"), "$5 other", "{commands}");
     }
     assert!(sim.call(cluster, "COPY {a}x {a}y DB DB 0 0").starts_with("-ERR value is not an integer"));
-    assert_eq!(sim.call(cluster, "TXN.EXEC 1 FLUSHALL"), "*1 +OK");
+    assert_eq!(sim.call(cluster, "MULTI;FLUSHALL;EXEC"), "*1 +OK");
     assert_eq!([cluster, other].map(|conn| sim.call(conn, "DBSIZE")), [":0", ":1"]);
 }
 

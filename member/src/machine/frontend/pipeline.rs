@@ -117,7 +117,8 @@ impl Pipeline {
 
     /// Queues a command and returns its sequence number.
     pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
-        pending.command.envelope.version = pending.command.envelope.version.max(self.version);
+        let envelope = &mut pending.command.envelope;
+        envelope.version = envelope.version.max(self.version).max(ClusterVersion::ATOMIC_COMMIT);
         // A client that has just called is still waiting. So the first copy needs no confirmation, if it goes to the
         // leader that is known now (rule 4).
         pending.confirmed_in = self.role.leader.is_some().then_some(self.role.epoch);

@@ -96,6 +96,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure>;
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply>;
+    fn encode_reply(&self, reply: &Reply, bytes_max: usize) -> Option<Bytes>;
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply>;
     fn awaits_input(&self) -> bool;
     fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply>;
@@ -167,8 +168,12 @@ impl<E: Engine> Instance for E {
     }
 
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
-        let step = outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch))?;
-        Ok(wrap_wanted_reply::<E>(origin, step))
+        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(wrap_reply::<E>)
+    }
+
+    fn encode_reply(&self, reply: &Reply, bytes_max: usize) -> Option<Bytes> {
+        let Reply::Store(value) = reply else { return None };
+        E::encode_reply(value.get()?, bytes_max)
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {

@@ -23,8 +23,8 @@ use crate::limits::footprint::{Footprint, FootprintLimit};
 use crate::placement::Stripe;
 use crate::store::status::Status;
 use crate::store::{
-    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, LeaderReply, LeaderRequest, Notice, Op, Origin,
-    Outcome, Query, Reply, Setup, id_of,
+    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Input, KeptReplies, LeaderReply, LeaderRequest, Notice,
+    Op, Origin, Outcome, Query, Reply, Setup, id_of,
 };
 use crate::users::Account;
 
@@ -129,6 +129,13 @@ impl Stores {
 
     pub(crate) fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
         self.find_mut(op.store())?.execute(outbox, origin, op, branch)
+    }
+
+    /// Encodes replies, each of which comes with the ID of its store. Returns `None` if one cannot be kept.
+    pub(crate) fn keep(&self, replies: &[(u32, Reply)]) -> Option<KeptReplies> {
+        replies.iter().try_fold(KeptReplies::default(), |kept, (id, reply)| {
+            kept.with_encoded(*id, |bytes_max| self.find(*id).ok()?.encode_reply(reply, bytes_max))
+        })
     }
 
     pub(crate) fn resume(&mut self, outbox: &mut Outbox, store: u32) -> Outcome<Reply> {

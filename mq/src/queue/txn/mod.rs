@@ -30,6 +30,8 @@ use crate::{NewTopic, QueueError, RawRecord, Replication, Setting, Settings, Top
 /// Two lists of steps, of which the transaction's compares select one. The member fills in its own settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
+    /// The conditions on committed offsets. Compares of other stores also decide the branch.
+    pub compares: Vec<OffsetCompare>,
     /// The steps that run if the compares hold.
     pub success: Vec<Step>,
     /// The steps that run otherwise.
@@ -55,6 +57,31 @@ pub enum Step {
     Publish(Publish),
     /// Commits an offset. It needs permission to read the consumer group and the topic, like Kafka's OffsetCommit.
     Commit(CommitOffset),
+    /// Reads a committed offset. It needs the same permissions as a commit.
+    ReadOffset(GroupPartition),
+}
+
+/// Names one committed offset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GroupPartition {
+    /// The name of the consumer group.
+    pub consumer_group: String,
+    /// The name of the topic.
+    pub topic: String,
+    /// The partition index.
+    pub partition: i32,
+}
+
+/// Requires a committed offset to be the one that a consumer has last read or set.
+///
+/// It tests for equality. "At most" would let a consumer that has missed a reset undo it. Once such a compare has guarded
+/// a commit, the offsets of its group no longer expire.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffsetCompare {
+    /// The offset to test.
+    pub of: GroupPartition,
+    /// `None` requires that the group has no offset there.
+    pub expected: Option<i64>,
 }
 
 /// Appends one record. Its key, value and headers must fit into one batch.
@@ -79,7 +106,7 @@ pub struct Publish {
 
 /// Sets a consumer group's offset, whether or not the group has members.
 ///
-/// It names no generation, so it does not fence a consumer that has lost its partition. A compare must do that.
+/// It names no generation, so it does not fence a consumer that has lost its partition. An [`OffsetCompare`] does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitOffset {
     /// The name of the consumer group. It is created if it does not exist.
@@ -92,30 +119,40 @@ pub struct CommitOffset {
     pub offset: i64,
 }
 
-/// The result of a [`Txn`], whose steps for other groups may still be in flight.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The result of a [`Txn`], whose steps for other groups may still be in flight. It is encoded to be kept for a repeat.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Decided {
     /// One for each [`Step::Publish`] of the branch that ran.
+    #[prost(message, repeated, tag = "1")]
     pub records: Vec<Published>,
+    /// One for each [`Step::ReadOffset`] of that branch. As in Kafka, -1 means that there is none.
+    #[prost(sint64, repeated, tag = "2")]
+    pub offsets: Vec<i64>,
+    #[prost(message, repeated, tag = "3")]
     sent: Vec<Sent>,
 }
 
 /// Where a record of a [`Txn`] is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Published {
     /// The index of the partition, as requested or as chosen.
+    #[prost(int32, tag = "1")]
     pub partition: i32,
     /// `None` until the record has arrived, if its topic was deleted first, or if the replica no longer remembers it.
+    #[prost(int64, optional, tag = "2")]
     pub offset: Option<i64>,
 }
 
 /// A subtransaction in the outbox.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 struct Sent {
+    #[prost(uint32, tag = "1")]
     group: u32,
+    #[prost(uint64, tag = "2")]
     position: u64,
     /// Indexes into [`Decided::records`].
-    records: Vec<usize>,
+    #[prost(uint32, repeated, tag = "3")]
+    records: Vec<u32>,
 }
 
 /// The steps of a transaction, divided among the groups.
@@ -131,7 +168,7 @@ struct StepsByGroup {
 struct GroupSteps {
     packer: Packer,
     /// Indexes into [`Decided::records`].
-    records: Vec<usize>,
+    records: Vec<u32>,
 }
 
 impl StepsByGroup {
@@ -157,9 +194,10 @@ impl Decided {
         }
     }
 
-    fn set_offsets(&mut self, indexes: &[usize], offsets: &[Option<i64>]) {
+    fn set_offsets(&mut self, indexes: &[u32], offsets: &[Option<i64>]) {
         for (index, offset) in indexes.iter().zip(offsets) {
-            self.records.get_mut(*index).expect("a subtransaction has records of its transaction").offset = *offset;
+            self.records.get_mut(*index as usize).expect("a subtransaction has records of its transaction").offset =
+                *offset;
         }
     }
 }
@@ -193,6 +231,7 @@ impl Queue {
                     let new_partitions = created.contains(&*step.topic).then_some(txn.partitions_default);
                     self.check_commit(consumer_groups, step, new_partitions)?;
                 }
+                Step::ReadOffset(_) => {}
             }
         }
 
@@ -225,7 +264,8 @@ impl Queue {
         now_ms: u64,
         seed: u64,
     ) -> Decided {
-        let mut decided = Decided::default();
+        let offsets = txn.read_offsets(consumer_groups, is_success);
+        let mut decided = Decided { offsets, ..Decided::default() };
         for steps in txn.branch(is_success).chunks(SUBTRANSACTION_STEPS_MAX) {
             let mut shares = StepsByGroup::new(self.layout().index);
             for step in steps {
@@ -236,7 +276,7 @@ impl Queue {
                         let GroupSteps { packer, records } = shares.of(topic.placement.group_of(partition));
                         let record = step.record(self.wall_time_ms(now_ms));
                         packer.add_record(topic.number, partition, record, self.batch_bytes_max(topic));
-                        records.push(decided.records.len());
+                        records.push(decided.records.len() as u32);
                         decided.records.push(Published { partition, offset: None });
                     }
                     Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => {
@@ -249,6 +289,7 @@ impl Queue {
                         };
                         shares.own.packer.add_commit(commit);
                     }
+                    Step::ReadOffset(_) => {}
                 }
             }
             let offsets = shares.own.packer.finish().apply(self, consumer_groups, now_ms);
@@ -257,6 +298,10 @@ impl Queue {
                 let position = self.send(group, &Message::Subtransaction(packer.finish()));
                 decided.sent.push(Sent { group, position, records });
             }
+        }
+        // An expired offset would pass for a first commit, and all records would be processed again.
+        for compare in txn.compares.iter().filter(|_| is_success) {
+            consumer_groups.retain_offsets(now_ms, &compare.of.consumer_group);
         }
         decided
     }
@@ -361,19 +406,62 @@ impl Txn {
         self.success.iter().chain(&self.failure)
     }
 
+    pub(crate) fn compares_hold(&self, consumer_groups: &Coordinator) -> bool {
+        self.compares.iter().all(|compare| consumer_groups.committed_offset(&compare.of) == compare.expected)
+    }
+
+    /// Returns the results of the branch's reads, before it runs. Each sees the commits of the steps before it.
+    fn read_offsets(&self, consumer_groups: &Coordinator, is_success: bool) -> Vec<i64> {
+        let mut committed = BTreeMap::new();
+        let mut offsets = Vec::new();
+        for step in self.branch(is_success) {
+            match step {
+                Step::Commit(CommitOffset { consumer_group, topic, partition, offset }) => {
+                    committed.insert((consumer_group, topic, partition), *offset);
+                }
+                Step::ReadOffset(of) => {
+                    let earlier = committed.get(&(&of.consumer_group, &of.topic, &of.partition)).copied();
+                    offsets.push(earlier.or_else(|| consumer_groups.committed_offset(of)).unwrap_or(-1));
+                }
+                Step::Publish(_) => {}
+            }
+        }
+        offsets
+    }
+
     fn branch(&self, is_success: bool) -> &[Step] {
         if is_success { &self.success } else { &self.failure }
     }
 }
 
 impl Step {
-    pub(crate) const fn as_publish(&self) -> Option<&Publish> {
+    /// Returns the record that this step appends, if it appends one.
+    pub const fn as_publish(&self) -> Option<&Publish> {
         if let Self::Publish(step) = self { Some(step) } else { None }
     }
 
-    /// Returns the offset that this step commits, or `None` if it appends a record.
+    /// Returns the offset that this step commits, or `None` if it commits none.
     pub const fn as_commit(&self) -> Option<&CommitOffset> {
         if let Self::Commit(step) = self { Some(step) } else { None }
+    }
+}
+
+impl CommitOffset {
+    /// Names the offset that this step sets.
+    pub fn target(&self) -> GroupPartition {
+        GroupPartition {
+            consumer_group: self.consumer_group.clone(),
+            topic: self.topic.clone(),
+            partition: self.partition,
+        }
+    }
+}
+
+impl GroupPartition {
+    /// Returns the step that sets this offset.
+    pub fn commit(self, offset: i64) -> CommitOffset {
+        let Self { consumer_group, topic, partition } = self;
+        CommitOffset { consumer_group, topic, partition, offset }
     }
 }
 

@@ -18,6 +18,8 @@ pub enum Mutant {
     EraseBeforeDurable,
     /// Group 0 forgets a commit when the first of its groups has finished it
     DecisionForgottenEarly,
+    /// The cache's part of a transaction commits although one of its commands fails
+    HalfCommit,
     /// A forwarded Redis write stores no receipt, so a retry runs it again
     NoReceipts,
     /// A backup does not pause the decisions of transactions across groups
@@ -43,7 +45,7 @@ impl Mutant {
     /// The same workload without the bug.
     pub const fn sound_workload(self) -> Workload {
         match self {
-            Self::DecisionForgottenEarly | Self::NoReceipts => Workload::Slots,
+            Self::DecisionForgottenEarly | Self::HalfCommit | Self::NoReceipts => Workload::Slots,
             Self::BackupWithoutFreeze => Workload::Backup,
             _ => Workload::Normal,
         }
@@ -52,7 +54,7 @@ impl Mutant {
     /// The number of seeds within which a search must find it.
     pub const fn seeds_max(self) -> u64 {
         match self {
-            Self::HintEndsLease | Self::LeaseOutlastsPromise | Self::NoReceipts => 40,
+            Self::HintEndsLease | Self::LeaseOutlastsPromise | Self::HalfCommit | Self::NoReceipts => 40,
             Self::NoStamps => 200,
             Self::ReplicaIdReused | Self::EraseBeforeDurable | Self::BackupWithoutFreeze | Self::CutByLogTime => 400,
             Self::DecisionForgottenEarly => 2_000,
@@ -82,6 +84,7 @@ impl Mutant {
             Self::ReplicaIdReused => Some(Mutant::ReplicaIdReused),
             Self::EraseBeforeDurable => Some(Mutant::EraseBeforeDurable),
             Self::DecisionForgottenEarly => Some(Mutant::DecisionForgottenEarly),
+            Self::HalfCommit => Some(Mutant::HalfCommit),
             _ => None,
         }
     }

@@ -12,6 +12,8 @@
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
 //! 7. It sees the same token in a database that is not sharded, and in the key-value store, if it has a part there.
 //! 8. No transaction has a script, so an attempt is stale only after a long wait behind another client's.
+//! 9. A write with a step that fails is rejected with that step's error, and nobody sees any of it.
+//! 10. A write with an id commits once, however often it is sent, and each repeat gets the first results.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -26,13 +28,18 @@ use triune_member::api::{Call, FIRST_GROUP, Header, Reply, RequestError, Request
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
-use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, RetryReason, Transaction};
+use triune_txn::global::{
+    Branch, Committed, Coordinator, CursorStep, CursorTxn, Error, Next, Now, Once, Options, Recall, RetryReason,
+    Transaction,
+};
 
 use crate::member::cache::{STALE_MS_MIN, is_stale};
 use crate::member::redis::Socket;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 8] = [
+pub const SOMETIMES: [&str; 10] = [
+    "step failed across groups",
+    "repeat got the first results",
     "client hung up while keys were held",
     "commit across groups in three log rounds",
     "compare failed across groups",
@@ -55,6 +62,8 @@ pub struct SpanningClients {
     calls: BTreeMap<RequestId, (u64, usize)>,
     gets: BTreeMap<Socket, Get>,
     history: History,
+    /// A write with an id that its client sends again.
+    retry: Option<(u64, Request)>,
     /// When the last acknowledged write began.
     pub written_at: Nanos,
     pub has_read_last: bool,
@@ -71,12 +80,24 @@ pub struct Driver {
     round_began: Nanos,
     answers: Vec<Option<Result<(Header, Reply), RequestError>>>,
     log_rounds: u32,
-    tags: usize,
+    recall: Recall,
+    request: Request,
+}
+
+/// What a client sends, in each of its attempts.
+#[derive(Clone)]
+struct Request {
+    tags: Vec<&'static str>,
     writes: bool,
     /// The value that its compare expects.
     expected: Option<u64>,
     count_min: u64,
     is_last: bool,
+    has_failing_step: bool,
+    has_id: bool,
+    is_retry: bool,
+    /// The replies of an earlier attempt that has committed.
+    first_replies: Option<String>,
 }
 
 struct Get {
@@ -105,6 +126,7 @@ impl SpanningClients {
             calls: BTreeMap::new(),
             gets: BTreeMap::new(),
             history: History::default(),
+            retry: None,
             written_at: Nanos::ZERO,
             has_read_last: false,
             has_faults: true,
@@ -120,7 +142,7 @@ impl SpanningClients {
     pub fn after_restore(self, count: u64) -> Self {
         let history = History { count, ..self.history };
         let (drivers, calls, gets) = Default::default();
-        Self { history, drivers, calls, gets, has_faults: false, ..self }
+        Self { history, drivers, calls, gets, retry: None, has_faults: false, ..self }
     }
 
     /// Returns a map that has all slots, or only the tags, in the `data_groups`. If they are fewer than the tags, group 0
@@ -159,17 +181,20 @@ impl SpanningClients {
         if self.drivers.len() >= if is_last { 1 } else { 3 } {
             return None;
         }
-        self.last_token += 1;
-        let (token, count_min, mut tags) = (self.last_token, self.history.count, TAGS.to_vec());
-        let writes = !is_last && self.rng.below(4) > 0;
-        self.rng.shuffle(&mut tags);
-        tags.truncate(if writes || is_last { 3 } else { self.rng.range(1, 3) as usize });
-        let expected = (writes && count_min > 0 && self.rng.coin()).then_some(count_min);
+        let (token, request) = self.retry.take().filter(|_| !is_last).unwrap_or_else(|| self.new_request(is_last));
         let mut transaction = Transaction::default();
-        *transaction.part() = self.part(&tags, writes.then_some(token), expected);
+        *transaction.part() = cache_part(&request, token);
         if self.is_alone {
-            *transaction.part() = kv_part(writes.then_some(token));
+            *transaction.part() = kv_part(request.writes.then_some(token));
         }
+        if request.has_id {
+            let id = token.to_string();
+            transaction.push::<CursorTxn>(Branch::Success, CursorStep::new(id.clone(), Some(1), None));
+            let mut once = Once::without_ids();
+            once.ids.push(id);
+            transaction.part::<CursorTxn>().once = Some(Box::new(once));
+        }
+        let recall = Recall::of(&transaction);
         let timeout = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
         let options = Options { wait: WaitPolicy { timeout, ..WaitPolicy::default() }, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
@@ -180,14 +205,32 @@ impl SpanningClients {
             round_began: now,
             answers: Vec::new(),
             log_rounds: 0,
-            tags: tags.len(),
-            writes,
-            expected,
-            count_min,
-            is_last,
+            recall,
+            request,
         };
         self.drivers.insert(token, driver);
         Some(token)
+    }
+
+    fn new_request(&mut self, is_last: bool) -> (u64, Request) {
+        self.last_token += 1;
+        let count_min = self.history.count;
+        let writes = !is_last && self.rng.below(4) > 0;
+        let mut tags = TAGS.to_vec();
+        self.rng.shuffle(&mut tags);
+        tags.truncate(if writes || is_last { 3 } else { self.rng.range(1, 3) as usize });
+        let request = Request {
+            tags,
+            writes,
+            expected: (writes && count_min > 0 && self.rng.coin()).then_some(count_min),
+            count_min,
+            is_last,
+            has_failing_step: writes && self.rng.below(8) == 0,
+            has_id: writes && self.rng.below(3) == 0,
+            is_retry: false,
+            first_replies: None,
+        };
+        (self.last_token, request)
     }
 
     /// Takes the coordinator's next step. Returns `None` if it has ended, or has just died.
@@ -317,33 +360,6 @@ impl SpanningClients {
         self.gets.retain(|(at, _), _| *at != member);
     }
 
-    /// Both branches read first.
-    fn part(&self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
-        let step = |text: String| {
-            Step::command(SHARDED_DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
-                .unwrap()
-        };
-        let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
-        let mut reads = ["count", "writer"].map(|name| step(format!("MGET{}", all(name)))).to_vec();
-        reads.extend(tags.iter().map(|tag| step(format!("LLEN {{{tag}}}list"))));
-        reads.extend(tags.iter().map(|tag| step(format!("SCARD {{{tag}}}set"))));
-        let mut success = reads.clone();
-        if let Some(token) = token {
-            success.extend(tags.iter().map(|tag| step(format!("INCR {{{tag}}}count"))));
-            success.push(step(format!("MSET{}", all(&format!("writer {token}")))));
-            success.push(step(format!("RPUSH {{{}}}list {token}", tags[0])));
-            success.push(step(format!("SADD {{{}}}set {token}", tags[1])));
-        }
-        // The same name as a key of the sharded database shows if the two are confused.
-        let writer = || Bytes::from("{a}writer");
-        success.push(Step::get(UNSHARDED_DB, writer()));
-        reads.push(Step::get(UNSHARDED_DB, writer()));
-        success.extend(token.map(|token| Step::set(UNSHARDED_DB, writer(), token.to_string().into(), None)));
-        let key = format!("{{{}}}count", tags[0]);
-        let compare = expected.map(|count| Compare::new(SHARDED_DB, key.into(), Test::Equal, count.to_string().into()));
-        Txn::new(Vec::from_iter(compare), success, reads)
-    }
-
     fn check(
         &mut self,
         token: u64,
@@ -351,38 +367,60 @@ impl SpanningClients {
         result: Result<Committed, Error>,
         counters: &mut Counters,
     ) -> Result<(), String> {
+        let request = &driver.request;
+        let repeated = result.as_ref().err().and_then(|error| driver.recall.outcome(&error.clone().into()));
+        let result = repeated.map_or(result, Ok);
         let mut committed = match result {
             Ok(committed) => committed,
-            Err(Error::Unknown(_)) => return Ok(()),
+            Err(Error::Unknown(_)) => {
+                self.plan_retry(token, request, request.first_replies.clone());
+                return Ok(());
+            }
+            Err(Error::Rejected(RequestError::Invalid(text)))
+                if request.has_failing_step && text.contains("WRONGTYPE") =>
+            {
+                counters.hit("step failed across groups");
+                return Ok(self.history.place(token, None)?);
+            }
+            // That says nothing about the earlier attempt.
+            Err(Error::Rejected(error)) if request.is_retry && (is_stale(&error) || !is_final(&error)) => return Ok(()),
             Err(Error::Rejected(error)) if is_stale(&error) => {
                 counters.hit("transaction rejected after its wait behind a script");
                 return Ok(self.history.place(token, None)?);
             }
-            Err(Error::Rejected(RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))) => {
-                return Err(format!("unexpected {result:?}"));
-            }
+            Err(Error::Rejected(error)) if is_final(&error) => return Err(format!("unexpected {error:?}")),
             Err(Error::Rejected(_)) => return Ok(self.history.place(token, None)?),
         };
         let results = committed.take::<Txn>().ok_or("no results")?;
         let unsharded_writer = results.iter().find_map(|result| number(str::from_utf8(result.value.as_ref()?).ok()?));
         let replies = results.into_iter().map(|result| result.reply);
         let text = String::from_utf8(replies.flatten().collect()).unwrap();
-        let has_written = driver.writes && committed.branch == Branch::Success;
+        let has_written = driver.request.writes && committed.branch == Branch::Success;
+        if has_written && request.has_failing_step {
+            return Err(format!("it has committed although a step has failed: {text:?}"));
+        }
+        if request.first_replies.as_ref().is_some_and(|first| !committed.is_repeat || *first != text) {
+            return Err(format!("its repeat has not got the first results: {text:?}"));
+        }
+        counters.add("repeat got the first results", committed.is_repeat.into());
+        if has_written && !request.is_retry {
+            self.plan_retry(token, request, Some(text.clone()));
+        }
         let seen = Vec::from_iter(text.lines().filter_map(number));
         self.check_replies(token, driver, committed.branch, &seen).map_err(|what| format!("{what}: {text:?}"))?;
-        if unsharded_writer.unwrap_or(0) != seen[driver.tags] {
+        if unsharded_writer.unwrap_or(0) != seen[driver.request.tags.len()] {
             return Err(format!("the database that is not sharded has the writer {unsharded_writer:?}: {text:?}"));
         }
         if let Some(result) = committed.take::<mvcc::TxnOp>() {
             let mvcc::OpResult::Range(range) = &result.responses[0] else { panic!("unexpected {result:?}") };
             let writer = range.kvs.first().map_or(0, |kv| str::from_utf8(&kv.value).unwrap().parse().unwrap());
-            if writer != seen[driver.tags] {
+            if writer != seen[driver.request.tags.len()] {
                 return Err(format!("the key-value store has the writer {writer}: {text:?}"));
             }
             counters.add("commit across groups and stores", has_written.into());
         }
-        self.has_read_last |= driver.is_last;
-        if has_written {
+        self.has_read_last |= driver.request.is_last;
+        if has_written && !committed.is_repeat {
             self.written_at = self.written_at.max(driver.began);
             counters.add("commit across groups in three log rounds", (driver.log_rounds == 3).into());
         }
@@ -393,19 +431,32 @@ impl SpanningClients {
         Ok(())
     }
 
+    /// Lets the next transaction repeat this one, if that has an id.
+    fn plan_retry(&mut self, token: u64, request: &Request, first_replies: Option<String>) {
+        if request.has_id {
+            self.retry = Some((token, Request { is_retry: true, first_replies, ..request.clone() }));
+        }
+    }
+
     fn check_replies(&mut self, token: u64, driver: &Driver, branch: Branch, seen: &[u64]) -> Result<(), &'static str> {
-        let mut replies = seen.chunks(driver.tags);
+        let mut replies = seen.chunks(driver.request.tags.len());
         let (Some(counts), Some(writers)) = (replies.next(), replies.next()) else { return Err("too few replies") };
         let (count, writer) = (counts[0], writers[0]);
         require(counts.iter().all(|it| *it == count) && writers.iter().all(|it| *it == writer), "it is torn")?;
         for _lists_then_sets in 0..2 {
             let elements: u64 = replies.next().ok_or("too few replies")?.iter().sum();
-            require(elements == count || driver.tags < 3 && elements < count, "an element is lost or doubled")?;
+            require(
+                elements == count || driver.request.tags.len() < 3 && elements < count,
+                "an element is lost or doubled",
+            )?;
         }
-        require(branch == Branch::of(driver.expected.is_none_or(|it| it == count)), "it took the wrong branch")?;
-        self.history.saw(count, driver.count_min)?;
+        require(
+            branch == Branch::of(driver.request.expected.is_none_or(|it| it == count)),
+            "it took the wrong branch",
+        )?;
+        self.history.saw(count, driver.request.count_min)?;
         self.history.place(writer, Some(count))?;
-        if !driver.writes || branch == Branch::Failure {
+        if !driver.request.writes || branch == Branch::Failure {
             return self.history.place(token, None);
         }
         require(replies.next() == Some(&[count + 1; 3]), "its writes did not follow its reads")?;
@@ -425,6 +476,11 @@ impl History {
     }
 }
 
+/// Whether no fault explains the rejection.
+const fn is_final(error: &RequestError) -> bool {
+    matches!(error, RequestError::Invalid(_) | RequestError::Exhausted(_) | RequestError::Own(_))
+}
+
 fn gathered() -> SlotMap {
     SlotMap::default().with_database(SHARDED_DB)
 }
@@ -432,6 +488,37 @@ fn gathered() -> SlotMap {
 fn span_of(tag: &str, group: GroupId) -> Span {
     let slot = triune_cache::slot(tag.as_bytes());
     Span::new(slot..=slot, group)
+}
+
+/// Both branches read first.
+fn cache_part(request: &Request, token: u64) -> Txn {
+    let Request { tags, expected, .. } = request;
+    let token = request.writes.then_some(token);
+    let step = |text: String| {
+        Step::command(SHARDED_DB, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
+            .unwrap()
+    };
+    let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
+    let mut reads = ["count", "writer"].map(|name| step(format!("MGET{}", all(name)))).to_vec();
+    reads.extend(tags.iter().map(|tag| step(format!("LLEN {{{tag}}}list"))));
+    reads.extend(tags.iter().map(|tag| step(format!("SCARD {{{tag}}}set"))));
+    let mut success = reads.clone();
+    if let Some(token) = token {
+        success.extend(tags.iter().map(|tag| step(format!("INCR {{{tag}}}count"))));
+        success.push(step(format!("MSET{}", all(&format!("writer {token}")))));
+        success.push(step(format!("RPUSH {{{}}}list {token}", tags[0])));
+        success.push(step(format!("SADD {{{}}}set {token}", tags[1])));
+    }
+    // The key may have become a string only through the steps before.
+    success.extend(request.has_failing_step.then(|| step(format!("LPUSH {{{}}}writer x", tags[tags.len() - 1]))));
+    // The same name as a key of the sharded database shows if the two are confused.
+    let writer = || Bytes::from("{a}writer");
+    success.push(Step::get(UNSHARDED_DB, writer()));
+    reads.push(Step::get(UNSHARDED_DB, writer()));
+    success.extend(token.map(|token| Step::set(UNSHARDED_DB, writer(), token.to_string().into(), None)));
+    let key = format!("{{{}}}count", tags[0]);
+    let compare = expected.map(|count| Compare::new(SHARDED_DB, key.into(), Test::Equal, count.to_string().into()));
+    Txn::new(Vec::from_iter(compare), success, reads)
 }
 
 /// Reads the last writer's token from the key-value store, and replaces it in the success branch.

@@ -88,6 +88,7 @@ impl StoreLimits {
             .with::<MqStore>(self.mq)
             .with::<CacheStore>(self.cache)
             .with::<cache::CacheDecisions>(())
+            .with::<triune_txn::global::Cursors>(())
     }
 }
 

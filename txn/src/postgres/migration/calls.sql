@@ -112,7 +112,8 @@ BEGIN
     IF triune.may_be_traced() THEN
         args := args || triune.trace_option(headers, triune.trace_context());
     END IF;
-    RETURN triune.append(0, args, false);
+    -- The record's identity is stored with the call, so a retry and a replay repeat it.
+    RETURN triune.append(0, args || ARRAY['ID', gen_random_uuid()::text]::bytea[], false);
 END $$;
 
 -- The commands that write, each with its number of arguments including the name. -n means at least n.

@@ -151,12 +151,29 @@ END $$;
 
 -- Returns the calls of the oldest transactions in order, and then one row with the state. The last call is the one that
 -- reaches a limit. After a restore of Triune, the calls come from the history until the cluster has them all.
+--
+-- A commit is visible before a synchronous standby has it if its wait was cancelled, or if the server has restarted. So a
+-- read that finds calls also writes. Its own commit then waits for the standby, which replays the WAL in order. Both are
+-- in one transaction, so neither a pooler nor a failover can come between them.
 CREATE OR REPLACE FUNCTION triune.read(transactions_max bigint, rows_max bigint, bytes_max bigint, last_hint text)
 RETURNS SETOF triune.page_row LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    rows bigint;
 BEGIN
     PERFORM triune.lock_tables();
     RETURN QUERY SELECT * FROM triune.read_snapshot(transactions_max, rows_max, bytes_max, last_hint::jsonb);
+    GET DIAGNOSTICS rows = ROW_COUNT;
+    IF rows > 1 AND current_setting('synchronous_standby_names') <> '' THEN
+        PERFORM set_config('lock_timeout', '5s', true);
+        -- The server reports a cancelled wait only as a warning.
+        PERFORM set_config('client_min_messages', 'warning', true);
+        -- A row lock is a write to the WAL.
+        PERFORM triune.lock_state();
+        IF current_setting('synchronous_commit') IN ('off', 'local') THEN
+            PERFORM set_config('synchronous_commit', 'on', true);
+        END IF;
+    END IF;
 END $$;
 
 -- Runs once after each start of the server, and reads all of triune.commits. Transactions that were restored or

@@ -1,9 +1,9 @@
 --liquibase formatted sql
---changeset triune:5 splitStatements:false stripComments:false runOnChange:true
+--changeset triune:6 splitStatements:false stripComments:false runOnChange:true
 -- +goose Up
 -- +goose StatementBegin
 
--- Triune as the outbox of a PostgreSQL database, version 14 or later. This is version 5 of the schema.
+-- Triune as the outbox of a PostgreSQL database, version 14 or later. This is version 6 of the schema.
 --
 -- A *call* is a command that a transaction records with triune.publish, triune.redis and the like. Triune applies it
 -- exactly once, and only if the transaction commits. This script needs no extension and no superuser. It is one
@@ -86,8 +86,8 @@ ELSIF to_regclass('triune.calls') IS NOT NULL THEN
     -- The first schema has no such function.
     installed := 1;
 END IF;
-IF installed > 5 THEN
-    RAISE 'triune: this script has version 5 of the schema, but the database has version %', installed;
+IF installed > 6 THEN
+    RAISE 'triune: this script has version 6 of the schema, but the database has version %', installed;
 ELSIF installed < 5 THEN
     RAISE object_not_in_prerequisite_state USING MESSAGE = format(
         'triune: the database has version %s of the schema, from an earlier build, and was not changed; let that build '
@@ -96,4 +96,4 @@ END IF;
 
 CREATE SCHEMA IF NOT EXISTS triune;
 CREATE SCHEMA IF NOT EXISTS triune_tracks;
-CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 5';
+CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 6';

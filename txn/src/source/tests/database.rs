@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::source::{FailedCall, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
+use crate::source::{OutboxPosition, Page, PendingTxn, Settlement, TxnId};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Database {
@@ -16,7 +16,6 @@ pub(super) struct Database {
     pub(super) replays: Vec<TxnId>,
     /// The applied transactions with their batches, if the database keeps them.
     pub(super) applied: Option<Vec<(u64, TxnId)>>,
-    pub(super) failed: Vec<FailedCall>,
     pub(super) rejected: BTreeSet<TxnId>,
     /// The transactions whose own rows exist.
     pub(super) committed: Vec<TxnId>,
@@ -90,7 +89,6 @@ impl Database {
         }
         self.position = to;
         self.is_probed = false;
-        self.failed.extend_from_slice(&settlement.failed);
         self.replays.retain(|id| !settlement.applied.contains(id));
         self.waiting.retain(|(_, id)| {
             let is_rejected = settlement.rejected.iter().any(|(rejected, _)| rejected == id);

@@ -29,7 +29,6 @@ pub(super) enum Request {
     Write(Op),
     Commit(Op, Vec<Call>),
     Reject(Op),
-    Inspect(Vec<Call>),
     Flush,
     Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
     SkipMissing(OutboxPosition),
@@ -125,10 +124,6 @@ impl ReaderIo for RoundIo {
 
     async fn reject(&mut self, op: Op, _calls: Vec<Call>) -> Outcome {
         self.propose(Request::Reject(op)).await
-    }
-
-    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome {
-        self.propose(Request::Inspect(calls)).await
     }
 
     async fn flush(&mut self) -> Result<(), String> {

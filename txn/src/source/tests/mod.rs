@@ -151,35 +151,6 @@ fn only_the_bad_transaction_of_a_batch_is_rejected() {
 }
 
 #[test]
-fn a_failed_call_reaches_the_database_although_its_reader_is_killed() {
-    let mut sim = after_batches(1);
-    let ids = [(); 3].map(|()| sim.commit(false));
-    sim.failing.insert(ids[1]);
-    while !sim.is_done(ids[1]) {
-        sim.step(0, false);
-    }
-    sim.restart(0);
-    sim.finish();
-    assert!(!sim.database.failed.is_empty());
-    assert!(sim.database.failed.iter().all(|call| call.id == ids[1] && call.reason.contains("the reply was lost")));
-}
-
-#[test]
-fn a_failed_call_reaches_the_database_although_the_first_settlement_is_lost() {
-    let mut sim = after_batches(1);
-    let ids = [(); 3].map(|()| sim.commit(false));
-    sim.failing.insert(ids[1]);
-    while sim.notes.is_empty() {
-        sim.step(0, false);
-    }
-    sim.abandon(0);
-    assert_eq!(sim.database.failed, []);
-    sim.finish();
-    assert!(sim.database.failed.iter().all(|call| call.id == ids[1] && call.reason == "WRONGTYPE"));
-    assert_eq!(sim.notes, Vec::from_iter(sim.database.failed.into_iter().map(LogEvent::CallFailed)));
-}
-
-#[test]
 fn a_wait_outlasts_a_batch_that_ends_within_a_seq() {
     let mut sim = after_batches(1);
     (0..5).for_each(|_| _ = sim.commit(false));

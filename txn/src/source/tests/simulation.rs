@@ -59,8 +59,6 @@ pub(super) struct Simulation {
     pub(super) notes: Vec<LogEvent>,
     /// The number of log entries and of writes to the database.
     pub(super) writes: u64,
-    /// The calls of these transactions get an error as their reply.
-    pub(super) failing: BTreeSet<TxnId>,
     /// The operations that the store has been given. Applying them again makes a copy of it.
     entries: Vec<Op>,
     limits: Limits,
@@ -123,7 +121,6 @@ impl Simulation {
             counters: Counters::new(),
             notes: Vec::new(),
             writes: 0,
-            failing: BTreeSet::new(),
             entries: Vec::new(),
             limits,
             mutant,
@@ -204,7 +201,7 @@ impl Simulation {
                 Request::View { position, ids } => view(&mut store, position, ids),
                 Request::Write(op @ Op { change: Some(Change::Stop(_)), .. }) => {
                     assert!(apply(&mut store, 1, op));
-                    Response::Outcome(Outcome::Applied { errors: Vec::new() })
+                    Response::Outcome(Outcome::Applied)
                 }
                 // The one assumption about time: the original gets to run during the pause.
                 Request::ProbeTimeout => {
@@ -355,12 +352,8 @@ impl Simulation {
 
     pub(super) fn open(&mut self, is_bad: bool) -> TxnId {
         let id = TxnId(self.transactions.len() as u128);
-        let call = |n| Call {
-            db: n,
-            args: vec!["INCR".into(), id.0.to_be_bytes().to_vec().into()],
-            invalidates: false,
-            number: n.into(),
-        };
+        let call =
+            |n| Call { db: n, args: vec!["INCR".into(), id.0.to_be_bytes().to_vec().into()], invalidates: false };
         let calls = (0..=self.rng.below(3) as u8).map(call).collect();
         self.transactions.insert(id, Facts { calls, is_bad, ..Facts::default() });
         let seq = (self.mutant == Some(Mutant::SeqAtCall)).then(|| self.database.draw_seq());
@@ -455,8 +448,6 @@ impl Simulation {
             self.counters.hit(match note {
                 LogEvent::RolledBack { .. } => "went back",
                 LogEvent::Rejected { .. } => "rejected",
-                LogEvent::CallFailed(_) => "a call failed",
-                LogEvent::RepliesUnseen { .. } => "replies unseen",
             });
             self.notes.push(note);
         }
@@ -540,7 +531,6 @@ impl Simulation {
             }
             Request::Write(op) | Request::Reject(op) => Response::Outcome(self.log(op, &[], has_faults)),
             Request::Commit(op, calls) => Response::Outcome(self.log(op, &calls, has_faults)),
-            Request::Inspect(calls) => Response::Outcome(self.replies(&calls)),
             Request::Flush => {
                 self.undelivered.retain(|_| self.mutant == Some(Mutant::NoFlush));
                 Response::Done
@@ -611,12 +601,7 @@ impl Simulation {
             return Outcome::Failed("outcome unknown".into());
         }
         self.undelivered.clear();
-        self.replies(calls)
-    }
-
-    fn replies(&self, calls: &[Call]) -> Outcome {
-        let failing = calls.iter().enumerate().filter(|(_, call)| self.failing.contains(&id_of(call)));
-        Outcome::Applied { errors: failing.map(|(index, _)| (index, "WRONGTYPE".into())).collect() }
+        Outcome::Applied
     }
 
     fn check_batch(&mut self, Advance { batch, .. }: &Advance, calls: &[Call]) {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::api::clients::Clients;
 use crate::api::clients::calls::accepted;
-use crate::api::clients::connection::Connection;
+use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, Stop};
 use crate::api::clients::route::{CROSS_DATABASE, Route, group_of_keys};
 use crate::api::clients::scripts::has_denied_script;
@@ -80,7 +80,9 @@ impl Clients {
         let by = conn.authenticated_user();
         let resp3 = conn.protocol == Protocol::Resp3;
         let scripts = self.scripts_of_commit(conn, &commands);
-        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands, scripts };
+        // A single command has no other that its error could abort.
+        let is_plain = !conn.multi.as_ref().is_some_and(Multi::is_atomic);
+        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands, scripts, is_plain };
         self.router.effects.push(Effect::Commit(call, request));
         Err(Stop::Wait)
     }

@@ -4,8 +4,8 @@
 //! arrived. `pending.has_run()` is true once a part has its reply, and `pending.in_doubt` if an earlier attempt may have
 //! run.
 //!
-//! If the keys of a transaction belong to one group, its data commands run there as one batch. Otherwise, or if it has
-//! a command of another store, they go to the application: see `commit.rs`. `PUBLISH` follows once they have succeeded.
+//! If the keys of a transaction belong to one group, its data commands run there as one batch. Otherwise, or if it is
+//! a `TXN.EXEC` or has a command of another store, they go to the application: see `commit.rs`. `PUBLISH` follows once they have succeeded.
 //! Connection commands run last, while the replies are put in order.
 //!
 //! Pipelined transactions usually do not come here: see `transactions.rs`.
@@ -44,8 +44,10 @@ struct Plan {
     slots: Vec<u16>,
     /// The groups of all keys. An error represents a command whose keys are in several.
     groups: Vec<Result<GroupId, &'static str>>,
-    /// Whether a command belongs to another store.
-    has_foreign: bool,
+    /// Whether an error must abort the transaction, which only a commit does.
+    is_atomic: bool,
+    /// Whether an earlier attempt has committed, and has sent the messages.
+    is_repeat: bool,
 }
 
 /// The batch of one route.
@@ -102,6 +104,11 @@ impl Connection {
 }
 
 impl Multi {
+    /// Whether any error aborts the transaction. In a plain `MULTI` it is only a reply, as in Redis.
+    pub(super) fn is_atomic(&self) -> bool {
+        self.is_txn_exec || self.commands.iter().any(|(command, _)| command.is_foreign())
+    }
+
     /// Queues a command. On the cluster port, it is confined to the database of that port.
     fn push(&mut self, mode: Mode, command: &'static Command, args: &[&[u8]]) {
         if flushes_own_database(mode, command) {
@@ -164,7 +171,7 @@ impl Clients {
     /// The transaction is open only while the handler runs. The request stays in the input during a wait, and each run
     /// queues its commands again.
     pub(super) fn txn_exec(&mut self, conn: &mut Connection, command: &Command, words: &[&[u8]]) -> Result<(), Stop> {
-        conn.multi = Some(Multi::default());
+        conn.multi = Some(Multi { is_txn_exec: true, ..Multi::default() });
         let result = self.queue_and_run(conn, command, words);
         conn.multi = None;
         if !matches!(result, Err(Stop::Wait)) {
@@ -282,9 +289,12 @@ impl Clients {
             }
             // Only publications are in `plan.groups`. The channels of `SPUBLISH` have slots, and must be in one group.
             plan.group()?;
-            if has_invalid_watch(map, conn) {
-                conn.reply().null_array();
-                return Ok(());
+            // The later commands would run in the wrong database.
+            let is_invalid_select = |(command, args): &(&Command, Vec<Bytes>)| {
+                command.name == "select" && selected(conn, command, &slices(args)).is_none()
+            };
+            if multi.is_atomic() && multi.commands.iter().any(is_invalid_select) {
+                return Err(discarded("REJECTED SELECT failed: ERR DB index is out of range".into()));
             }
             for (db, args) in &commands {
                 let args = slices(args);
@@ -296,7 +306,10 @@ impl Clients {
             }
         }
 
-        plan.log.reply = self.call_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+        plan.log.reply = self.call_commit(conn, commands, conn.watches.clone()).map_err(|stop| match stop {
+            Stop::Error(text) if text.starts_with(b"COMMITTED") => Stop::Error(text),
+            stop => discarded(stop),
+        })?;
         if plan.log.reply.status() == Status::WatchFailed {
             conn.reply().null_array();
             return Ok(());
@@ -325,6 +338,7 @@ impl Clients {
             self.count_cross_slot_multi();
         }
         conn.reply().array(commands.len());
+        let is_repeat = plan.is_repeat;
         for (index, ((command, args), position)) in commands.iter().zip(mem::take(&mut plan.positions)).enumerate() {
             if let Some(action) = denied.get(&index) {
                 conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
@@ -336,6 +350,7 @@ impl Clients {
                 // The outer `Option` says whether the command was in a batch, and the inner one whether it got a reply.
                 Some(Some(reply)) => conn.reply().raw(reply),
                 Some(None) => conn.reply().error(&late_error),
+                None if is_repeat && is_publication(command) => conn.reply().int(0),
                 None => {
                     if let Err(Stop::Error(text)) = self.run_here(conn, command, args) {
                         conn.reply().error(text);
@@ -391,6 +406,10 @@ fn is_never_queued(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
 }
 
+fn is_publication(command: &Command) -> bool {
+    matches!(command.name, "publish" | "spublish")
+}
+
 /// Whether a watched key has changed its group. Its versions are then not comparable.
 fn has_invalid_watch(map: &SlotMap, conn: &Connection) -> bool {
     conn.watches.iter().any(|watch| group_of(map, watch.db, &watch.key).0 != watch.group)
@@ -399,7 +418,7 @@ fn has_invalid_watch(map: &SlotMap, conn: &Connection) -> bool {
 impl Plan {
     /// Divides the watches and the queued commands by route.
     fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
-        let mut plan = Self::default();
+        let mut plan = Self { is_atomic: multi.is_atomic(), ..Self::default() };
         for watch in &conn.watches {
             plan.log.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
             plan.groups.push(Ok(group_of(map, watch.db, &watch.key)));
@@ -408,7 +427,6 @@ impl Plan {
         let mut db = conn.db;
         let mode = conn.client.mode;
         for (index, (command, args)) in multi.commands.iter().enumerate() {
-            plan.has_foreign |= command.is_foreign();
             if multi.denied.contains_key(&index) {
                 plan.positions.push(None);
                 continue;
@@ -437,7 +455,8 @@ impl Plan {
 
     /// Returns the commands for the application, each with its database. Its reply replaces that of the part for the log.
     fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
-        let mut plan = Self::default();
+        let is_repeat = conn.pending.reply(Route::Log).is_some_and(|reply| reply.status() == Status::Repeated);
+        let mut plan = Self { is_repeat, ..Self::default() };
         let mut commands = Vec::new();
         let mut db = conn.db;
         for (command, stored) in &multi.commands {
@@ -445,6 +464,7 @@ impl Plan {
             db = selected(conn, command, &args).unwrap_or(db);
             let position = match Route::of(command, conn.client.mode) {
                 Route::Here if !command.is_foreign() => None,
+                _ if is_repeat && is_publication(command) => None,
                 _ if command.group() == "pubsub" => {
                     if let Some(group) = group_of_keys(map, conn.db, command, &args).transpose() {
                         plan.groups.push(group);
@@ -463,7 +483,7 @@ impl Plan {
 
     /// Whether the transaction is too wide for one batch, and must go to the application.
     fn needs_commit(&self) -> bool {
-        self.has_foreign || self.group().is_err()
+        self.is_atomic || self.group().is_err()
     }
 
     /// The one group of all keys, or an error if there are several.

@@ -54,7 +54,8 @@ struct Transaction {
     branch: Branch,
     /// The operations that have not begun.
     rest: std::vec::IntoIter<Op>,
-    replies: Vec<Reply>,
+    /// The replies so far, each with the ID of its store.
+    replies: Vec<(u32, Reply)>,
 }
 
 impl Group {
@@ -231,11 +232,20 @@ impl Group {
                 let replies = Vec::with_capacity(ops.len());
                 let mut rest = ops.into_iter();
                 let first = rest.next().expect("a decoded entry has an operation");
-                entry.store = first.store();
                 entry.transaction = Some(Transaction { branch, rest, replies });
-                self.stores.execute(&mut self.outbox, &entry.origin, first, branch)
+                self.execute_part(entry, first)
             }
         }
+    }
+
+    /// Runs the next operation of an entry that has several.
+    fn execute_part(&mut self, entry: &mut RunningEntry, mut op: Op) -> Outcome<Reply> {
+        let Transaction { branch, replies, .. } = entry.transaction.as_ref().expect("the entry is a transaction");
+        if let Some(kept) = op.keeps_replies() {
+            *kept = self.stores.keep(replies);
+        }
+        entry.store = op.store();
+        self.stores.execute(&mut self.outbox, &entry.origin, op, *branch)
     }
 
     /// Handles the outcome of one operation and runs the remaining ones, until the entry is done or paused.
@@ -258,15 +268,18 @@ impl Group {
                 (Ok(Step::Deferred | Step::Reading), None) => break None,
                 (Err(Failure::Rejected(rejection)), None) => break Some(Err(rejection)),
                 (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies })) => {
-                    replies.push(reply);
+                    replies.push((entry.store, reply));
                     let Some(op) = rest.next() else {
                         break Some(Ok(Reply::Commit {
                             succeeded: branch.is_success(),
-                            replies: std::mem::take(replies),
+                            replies: replies.drain(..).map(|(_, reply)| reply).collect(),
                         }));
                     };
-                    entry.store = op.store();
-                    outcome = self.stores.execute(&mut self.outbox, &entry.origin, op, *branch);
+                    outcome = self.execute_part(&mut entry, op);
+                }
+                // No store has changed before the first operation.
+                (Err(Failure::Rejected(rejection)), Some(Transaction { replies, .. })) if replies.is_empty() => {
+                    break Some(Err(rejection));
                 }
                 (outcome, Some(_)) => unreachable!("store {} checked a branch, then gave {outcome:?}", entry.store),
             }

@@ -22,6 +22,7 @@ pub(crate) mod fetch;
 mod gc;
 pub(crate) mod groups;
 pub(crate) mod isolation;
+mod late;
 pub(crate) mod offsets;
 mod partition;
 mod partitions;
@@ -483,7 +484,7 @@ impl Queue {
         }
         let Some(sequence) = batch.sequence() else {
             allowed?;
-            return Ok(self.push_at(id, batch, append_time_ms));
+            return Ok(self.push_at(id, batch, append_time_ms, now_ms));
         };
 
         let remembered_from = self.totals.remembered_from.max(topic.remembered_from);
@@ -505,7 +506,7 @@ impl Queue {
         self.producers.record(id, sequence, span, now_ms, append.batch.transaction().is_some());
         self.avoid_producer_id(sequence.producer_id);
         self.drop_producers(now_ms);
-        Ok(self.push_at(id, batch, append_time_ms))
+        Ok(self.push_at(id, batch, append_time_ms, now_ms))
     }
 
     /// Returns a bound on the producer ids that were issued. A data group does not know how many group 0 has issued, so
@@ -622,11 +623,21 @@ impl Queue {
     }
 
     /// Like `push`. With an `append_time_ms`, all records get that timestamp.
-    fn push_at(&mut self, id: PartitionId, batch: BatchView<'_>, append_time_ms: Option<i64>) -> Appended {
-        match append_time_ms {
-            Some(time_ms) => Appended { append_time_ms, ..self.push(id, batch.with_append_time(time_ms).view()) },
-            None => self.push(id, batch),
+    fn push_at(&mut self, id: PartitionId, batch: BatchView<'_>, append_time_ms: Option<i64>, now_ms: u64) -> Appended {
+        if let Some(time_ms) = append_time_ms {
+            return Appended { append_time_ms, ..self.push(id, batch.with_append_time(time_ms).view()) };
         }
+        let appended = self.push(id, batch);
+        let arrived_ms = self.wall_time_ms(now_ms).cast_signed();
+        if let Some(time_ms) = batch.time_ms().filter(|time_ms| *time_ms < arrived_ms)
+            && let Some(topic) = self.topics.by_number(id.topic)
+        {
+            let retention_ms = topic.settings.retention(crate::Setting::RetentionMs);
+            if late::LateArrivals::is_late(arrived_ms - time_ms, retention_ms) {
+                self.partitions.record_late(id, appended.base_offset, arrived_ms, retention_ms);
+            }
+        }
+        appended
     }
 
     /// Stores a batch without any check.

@@ -19,6 +19,7 @@ use prost::Message;
 
 use super::cleanup::Progress;
 use super::delay::Schedule;
+use super::late::LateArrivals;
 use super::rows::Prefix;
 use crate::batch::BatchView;
 use crate::gaps::Gaps;
@@ -39,6 +40,7 @@ pub(super) struct Partition {
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
     pub(super) gaps: Gaps,
+    pub(super) late: LateArrivals,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
     /// The partition's end offset when its last compacted chunk was applied, or 0 if there was none since loading.
@@ -60,15 +62,17 @@ pub(super) struct Row {
     schedule: Option<Box<Schedule>>,
     #[prost(message, optional, tag = "6")]
     gaps: Option<Gaps>,
+    #[prost(message, optional, tag = "7")]
+    late: Option<LateArrivals>,
 }
 
 impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
     /// Creates a partition whose records are all in the store.
-    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, schedule, gaps }: Row) -> Self {
-        let gaps = gaps.unwrap_or_default();
-        Self { schedule, gaps, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
+    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, schedule, gaps, late }: Row) -> Self {
+        let (gaps, late) = (gaps.unwrap_or_default(), late.unwrap_or_default());
+        Self { schedule, gaps, late, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -79,6 +83,7 @@ impl Partition {
             max_timestamp_ms,
             schedule: self.schedule.clone(),
             gaps: (!self.gaps.is_empty()).then(|| self.gaps.clone()),
+            late: (!self.late.is_empty()).then(|| self.late.clone()),
         }
     }
 
@@ -91,6 +96,7 @@ impl Partition {
             progress: None,
             schedule: None,
             gaps: Gaps::NONE,
+            late: LateArrivals::NONE,
             committed_compacted_end: 0,
             end_at_compaction: 0,
         }
@@ -126,6 +132,11 @@ impl Partition {
 
     pub(super) fn progress(&self) -> Progress {
         self.progress.as_deref().copied().unwrap_or_default()
+    }
+
+    /// Returns the offset from which retention by time must wait for batches that have arrived late.
+    pub(super) fn late_from(&self, wall_time_ms: i64, retention_ms: i64) -> Option<i64> {
+        self.late.first_since(self.start_offset(), wall_time_ms.saturating_sub(retention_ms))
     }
 
     pub(super) fn schedule(&self) -> Schedule {

@@ -189,6 +189,22 @@ impl Partitions {
         }
     }
 
+    /// Notes that the newest batch, which begins at `base_offset`, has arrived well after its timestamp.
+    pub(super) fn record_late(
+        &mut self,
+        id: PartitionId,
+        base_offset: i64,
+        arrived_ms: i64,
+        retention_ms: Option<i64>,
+    ) {
+        if let Some(partition) = self.by_id.get_mut(&id) {
+            let (start_offset, end_offset) = (partition.start_offset(), partition.end_offset());
+            partition.late.forget_below(start_offset);
+            partition.late.record(base_offset..end_offset, arrived_ms, retention_ms);
+            self.dirty.insert(id);
+        }
+    }
+
     /// Applies a cleanup: its progress, and the compacted chunk if it has one.
     pub(super) fn clean(&mut self, id: PartitionId, cleanup: &Cleanup) {
         self.set_progress(id, cleanup.progress);

@@ -164,6 +164,8 @@ struct Job {
     appended_bytes: u64,
     /// The last stable offset.
     stable_end: i64,
+    /// Retention by time removes nothing from this offset on.
+    held_from: i64,
     /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
     extents: Extents,
@@ -257,11 +259,17 @@ impl Queue {
             progress: partition.progress(),
             appended_bytes: partition.end().bytes,
             stable_end: self.last_stable_offset(id),
+            held_from: i64::MAX,
             aborted: AbortedRanges::default(),
             extents: self.manifest.extents(id),
             now_ms,
             wall_time_ms,
         };
+        if let Some(retention_ms) = topic.settings.retention(Setting::RetentionMs)
+            && job.needs_trim()
+        {
+            job.held_from = partition.late_from(wall_time_ms, retention_ms).unwrap_or(i64::MAX);
+        }
         if !job.needs_trim() && !job.needs_compaction() {
             return None;
         }

@@ -5,7 +5,7 @@
 //! advances it in three stages: over whole extents, over rows of the time index, and then batch by batch.
 //!
 //! The time index skips most batches, so about 1 MiB is read however much is removed. A batch without a timestamp
-//! expires with the next batch that has one.
+//! expires with the next batch that has one. Time removes nothing from `held_from` on, but size does.
 
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
 use crate::batch::BatchView;
@@ -29,7 +29,7 @@ impl Job {
         // `first_bytes` is the size of the first batch, or 0 if that is unknown. A batch has at least one byte.
         let is_too_large = self.leaves_enough(removed_bytes + first_bytes.max(1));
         let may_be_too_old = match oldest_ms {
-            Some(oldest_ms) => self.is_expired(oldest_ms),
+            Some(oldest_ms) => self.is_expired(oldest_ms) && trimmed_end < self.held_from,
             // A read must find the age, which compaction needs too.
             None => self.settings().compacts() || self.settings().retention(Setting::RetentionMs).is_some(),
         };
@@ -139,7 +139,8 @@ impl Job {
 
     /// Whether a client has deleted these records, or they are beyond a limit and in no open transaction.
     fn is_removable(&self, prefix: Prefix) -> bool {
-        let is_due = self.leaves_enough(prefix.bytes) || prefix.max_timestamp_ms.is_some_and(|ms| self.is_expired(ms));
+        let is_old = prefix.max_timestamp_ms.is_some_and(|ms| self.is_expired(ms));
+        let is_due = self.leaves_enough(prefix.bytes) || (is_old && prefix.end_offset <= self.held_from);
         prefix.end_offset <= self.progress.start_offset || (is_due && prefix.end_offset <= self.stable_end)
     }
 

@@ -94,6 +94,34 @@ fn retention_by_time_never_removes_a_younger_record() {
     assert_eq!(append(&mut queue, 0, &[record(1)]), 5);
 }
 
+fn arrive(queue: &mut Queue, timestamp_ms: i64, now_ms: u64) {
+    let batch = Batch::build(&[RawRecord { timestamp_ms, ..record(1) }], None);
+    queue.append(&Append { topic: "t".into(), partition: 0, batch }, now_ms).unwrap();
+}
+
+#[test]
+fn a_batch_that_arrives_late_gets_the_whole_retention() {
+    let (mut queue, _disk) = setup_with(&[(RetentionMs, "100")]);
+    arrive(&mut queue, 950, 950);
+    arrive(&mut queue, 10, 1_000);
+    arrive(&mut queue, 10, 1_050);
+    assert_eq!(clean(&mut queue, 1_050), [0, 1, 2]);
+    assert_eq!(clean(&mut queue, 1_100), [1, 2]);
+    assert_eq!(queue.cleaner("", 1_100, 1_100).step(), None, "a partition that waits is not read");
+    assert_eq!(clean(&mut queue, 1_101), [2]);
+    assert!(clean(&mut queue, 1_151).is_empty());
+}
+
+#[test]
+fn an_import_outlasts_a_retention_that_is_set_later_but_not_a_size_limit() {
+    let (mut queue, _disk) = setup();
+    (0..2).for_each(|_| arrive(&mut queue, 10, 100_000));
+    set(&mut queue, &[(RetentionMs, "100")]);
+    assert_eq!(clean(&mut queue, 100_100), [0, 1]);
+    set(&mut queue, &[(RetentionBytes, "1")]);
+    assert_eq!(clean(&mut queue, 100_100), [1]);
+}
+
 #[test]
 fn retention_and_compaction_pass_the_gap_of_a_restore() {
     let (mut queue, disk) = setup_with(&[(RetentionMs, "100")]);

@@ -48,7 +48,7 @@ impl Subtransaction {
                 && let Ok(id) = topic.partition(partition)
             {
                 let append_time_ms = topic.settings.append_time(queue.wall_time_ms(now_ms));
-                let base_offset = queue.push_at(id, batch.view(), append_time_ms).base_offset;
+                let base_offset = queue.push_at(id, batch.view(), append_time_ms, now_ms).base_offset;
                 offsets.extend(deltas.map(|delta| Some(base_offset + i64::from(delta))));
             } else {
                 offsets.extend(deltas.map(|_| None));

@@ -42,16 +42,18 @@ fn a_topic_keeps_the_default_retention_that_it_was_created_with() {
     for topic in ["earlier", "dead", "explicit", "implicit"] {
         assert_eq!(client.produce(&produce(topic, batch("from 1970"))), Ok(0));
     }
-    for topic in ["explicit", "implicit"] {
-        until("the record expires", || client.fetch(topic, 0, 0).err());
-    }
     for topic in ["explicit", "implicit", "published"] {
         assert!(triune(&format!("topic settings {topic}")).contains(" retention.ms 604800000"), "{topic}");
     }
     for topic in ["earlier", "dead", "delayed"] {
         assert!(triune(&format!("topic settings {topic}")).contains(" retention.ms -1"), "{topic}");
     }
-    assert_eq!(client.fetch("earlier", 0, 0).unwrap(), ["from 1970"]);
+    triune("topic alter explicit --set retention.ms=1");
+    until("the record expires", || client.fetch("explicit", 0, 0).err());
+    // The cleaner has run, and counts a record's age from its arrival.
+    for topic in ["earlier", "implicit"] {
+        assert_eq!(client.fetch(topic, 0, 0).unwrap(), ["from 1970"]);
+    }
 }
 
 /// Needs an empty topic `t`.
@@ -79,9 +81,10 @@ fn retention_frees_the_quota_and_the_disk(cluster: &Cluster) {
     assert_eq!(client.fetch("t", 0, 0), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
     until("there is space, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
 
-    command(cluster, "topic alter t --set retention.ms=3600000", "").unwrap();
+    command(cluster, "topic alter t --set retention.ms=3600000 --set retention.bytes=1", "").unwrap();
     until("the files shrink", || (0..3).all(|member| segment_bytes(cluster, member) < 100).then_some(()));
     (0..3).for_each(|member| assert_eq!(connect(cluster, member).fetch("t", 2, 0).unwrap(), ["young"]));
+    command(cluster, "topic alter t --reset retention.bytes", "").unwrap();
 
     let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] }];
     let end = &client.call(&OffsetForLeaderEpochRequest { replica_id: -1, topics }).topics[0].partitions[0];

@@ -71,7 +71,10 @@ pub enum QueueError {
     /// Do not retry.
     #[error("a compressed record exceeds the topic's max.decompressed.message.bytes")]
     DecompressedTooLarge,
-    /// Send the missing batches first, or start a new epoch.
+    /// Send the missing batches first, and then this one again, all in the same epoch.
+    #[error("an earlier batch of this producer has not arrived yet")]
+    SequenceGap,
+    /// Start a new epoch.
     #[error("the batch has an out-of-order sequence number")]
     OutOfOrderSequence,
     /// The batch is obsolete. Do not retry.

@@ -126,6 +126,8 @@ impl From<QueueError> for Rejection {
             QueueError::TooManyPartitions | QueueError::OnlyCompacted => ErrorCode::POLICY_VIOLATION,
             QueueError::TimestampTooNew | QueueError::TimestampTooOld => ErrorCode::INVALID_TIMESTAMP,
             QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
+            // Producers retry this code in the same epoch: see `sequence_gaps.rs`.
+            QueueError::SequenceGap => ErrorCode::NOT_LEADER_OR_FOLLOWER,
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
             QueueError::Transaction(code) => code,

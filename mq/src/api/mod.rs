@@ -62,6 +62,7 @@ mod response_budget;
 mod rewind;
 mod routing;
 pub(crate) mod sasl;
+mod sequence_gaps;
 mod session;
 mod share;
 mod throttle;

@@ -15,6 +15,7 @@
 //! 4. A Produce is never rejected as busy when it is applied, so its retry cannot come after a successor.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -24,6 +25,7 @@ use triune_member::{DisconnectSignal, MemberClient};
 use triune_transport::GroupId;
 
 use super::cluster::Cluster;
+use super::sequence_gaps::SequenceGaps;
 use super::{BUSY_PAUSE, LEADER_WAIT_MAX, request_stamp};
 use crate::store::Op;
 use crate::store::requests::{ItemResults, append_results};
@@ -34,12 +36,15 @@ use crate::{Append, Appended};
 pub(super) struct PipelineChain {
     /// The announcements of the newest pipeline.
     newest: Option<watch::Receiver<LastCalls>>,
+    gaps: Arc<SequenceGaps>,
 }
 
 /// One pipeline's position in its [`PipelineChain`].
 pub(super) struct PipelineOrder {
     ahead: Option<watch::Receiver<LastCalls>>,
     own: watch::Sender<LastCalls>,
+    /// Shared by all pipelines of the connection.
+    pub(super) gaps: Arc<SequenceGaps>,
 }
 
 /// The announced call in each group.
@@ -49,7 +54,7 @@ impl PipelineChain {
     /// Adds a pipeline behind all others.
     pub(super) fn join(&mut self) -> PipelineOrder {
         let (own, announcements) = watch::channel(LastCalls::new());
-        PipelineOrder { ahead: self.newest.replace(announcements), own }
+        PipelineOrder { ahead: self.newest.replace(announcements), own, gaps: Arc::clone(&self.gaps) }
     }
 }
 

@@ -42,6 +42,16 @@ pub struct Sequence {
     pub first: i32,
 }
 
+impl Sequence {
+    /// Reads the header of a batch that may be invalid. Returns `None` if it is too short or has no producer.
+    pub(crate) fn of_unchecked_batch(bytes: &[u8]) -> Option<Self> {
+        let producer_id = i64::from_be_bytes(*bytes.get(PRODUCER_ID..)?.first_chunk()?);
+        let epoch = i16::from_be_bytes(*bytes.get(PRODUCER_EPOCH..)?.first_chunk()?);
+        let first = i32::from_be_bytes(*bytes.get(BASE_SEQUENCE..)?.first_chunk()?);
+        (producer_id >= 0).then_some(Self { producer_id, epoch, first })
+    }
+}
+
 impl Batch {
     /// Validates what a producer sent for one partition, in time linear in its uncompressed size.
     ///

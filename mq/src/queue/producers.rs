@@ -12,6 +12,9 @@
 //! | is the first after a rewind | may skip ahead, in any newer epoch too |
 //! | otherwise | must follow the last one |
 //!
+//! A batch that is ahead has met a gap, which its producer closes by resending an earlier batch. One that is behind is out
+//! of order: a producer has at most five batches in flight, so it no longer waits for an older one.
+//!
 //! A producer's first batch must start at 0, or a lost first batch would go unnoticed. If the producer's state may have
 //! been dropped, any sequence number is accepted.
 //!
@@ -177,7 +180,13 @@ impl Producers {
                 if *may_skip && is_later(span.first, next) { span.first } else { next }
             }
         };
-        if span.first == expected { Ok(None) } else { Err(QueueError::OutOfOrderSequence) }
+        if span.first == expected {
+            Ok(None)
+        } else if is_later(span.first, expected) {
+            Err(QueueError::SequenceGap)
+        } else {
+            Err(QueueError::OutOfOrderSequence)
+        }
     }
 
     /// Remembers a batch that is appended.

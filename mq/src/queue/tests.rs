@@ -152,12 +152,15 @@ fn topics_respect_names_and_limits() {
 fn the_last_five_batches_are_deduplicated_across_a_restart() {
     let (mut queue, _) = setup();
     let id = queue.init_producer();
-    assert_eq!(send(&mut queue, sequence(id, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(send(&mut queue, sequence(id, 0, 2), 0), Err(QueueError::SequenceGap));
     (0..6).for_each(|n| assert_eq!(send(&mut queue, sequence(id, 0, 2 * n), 0), Ok((2 * n).into())));
     restart(&mut queue);
     (1..6).for_each(|n| assert_eq!(send(&mut queue, sequence(id, 0, 2 * n), 0), Ok((2 * n).into())));
-    for (epoch, first) in [(0, 0), (0, 11), (0, 13), (1, 12)] {
-        assert_eq!(send(&mut queue, sequence(id, epoch, first), 0), Err(QueueError::OutOfOrderSequence));
+    for first in [0, 11] {
+        assert_eq!(send(&mut queue, sequence(id, 0, first), 0), Err(QueueError::OutOfOrderSequence));
+    }
+    for (epoch, first) in [(0, 13), (1, 12)] {
+        assert_eq!(send(&mut queue, sequence(id, epoch, first), 0), Err(QueueError::SequenceGap));
     }
     assert_eq!(send(&mut queue, sequence(id, 1, 0), 0), Ok(12));
     assert_eq!(send(&mut queue, sequence(id, 1, 2), 0), Ok(14));
@@ -229,7 +232,7 @@ fn deleting_a_topic_keeps_the_first_batch_check_in_older_topics() {
     queue.append(&Append { topic: "scratch".into(), partition: 0, batch }, 0).unwrap();
     queue.delete_topic("scratch").unwrap();
     restart(&mut queue);
-    assert_eq!(send(&mut queue, sequence(bystander, 0, 2), 0), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(send(&mut queue, sequence(bystander, 0, 2), 0), Err(QueueError::SequenceGap));
 }
 
 #[test]

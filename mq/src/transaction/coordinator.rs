@@ -76,7 +76,7 @@ impl Coordinator {
         // In version 2, each transaction has its own epoch and begins at sequence number 0. So this batch has overtaken
         // one that was rejected, for example at the limit on participants. Kafka has the same check.
         if sender.v2 && local.queue.lacks_predecessor(append) {
-            return Err(QueueError::OutOfOrderSequence);
+            return Err(QueueError::SequenceGap);
         }
         local.queue.append_admitted(append, local.stamp_ms)
     }

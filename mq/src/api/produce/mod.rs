@@ -119,6 +119,7 @@ impl ProduceHandler {
             for topic in request.topic_data {
                 let mut partition_responses = Vec::with_capacity(topic.partition_data.len());
                 for (partition, result) in topic.partition_data.into_iter().zip(&mut results) {
+                    let result = order.gaps.review(&topic.name, partition.index, &partition.records, result);
                     failed |= result.is_err();
                     let lacks_keys = result.as_ref().is_err_and(|error| *error == QueueError::KeyRequired.into());
                     let mut response = self.partition_response(partition.index, result);

@@ -70,11 +70,11 @@ fn a_producer_may_skip_sequence_numbers_once() {
     let lost = kept + 1;
     for id in [kept, lost] {
         assert!(send(&mut queue, sequence(id, 0, 100), 0).unwrap() > JUMP);
-        assert_eq!(send(&mut queue, sequence(id, 0, 200), 0), Err(QueueError::OutOfOrderSequence));
+        assert_eq!(send(&mut queue, sequence(id, 0, 200), 0), Err(QueueError::SequenceGap));
     }
     let new = queue.init_producer();
     assert!(new > JUMP);
-    assert_eq!(send(&mut queue, sequence(new, 0, 100), 0), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(send(&mut queue, sequence(new, 0, 100), 0), Err(QueueError::SequenceGap));
 }
 
 #[test]

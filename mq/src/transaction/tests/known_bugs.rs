@@ -25,7 +25,7 @@ fn each_kind_of_producer_state_expires_by_its_own_limit() {
     };
     assert_eq!(commit(&mut broker, "idle", idle, 0), Ok(0));
     wait(&mut broker, 23);
-    assert_eq!(commit(&mut broker, "idle", idle, 2), Err(QueueError::OutOfOrderSequence));
+    assert_eq!(commit(&mut broker, "idle", idle, 2), Err(QueueError::SequenceGap));
     assert_eq!(commit(&mut broker, "idle", idle, 0), Ok(0), "the repeated batch is recognised");
     wait(&mut broker, 6 * 24);
     assert_eq!(broker.queue.stats().producers, 1);

@@ -351,7 +351,7 @@ fn the_state_of_an_open_transaction_is_not_evicted() {
     assert_eq!(broker.queue.stats().producers, 2);
     assert_eq!(broker.send("open", &record(open, 0, 1)), stored, "a duplicate");
     // The queue cannot know whether this producer had state, but its transaction must begin at 0.
-    assert_eq!(broker.send("late", &record(late, 1, 1)), Err(QueueError::OutOfOrderSequence), "not overtaken");
+    assert_eq!(broker.send("late", &record(late, 1, 1)), Err(QueueError::SequenceGap), "not overtaken");
     broker.act("open", open, COMMIT).unwrap();
     assert_eq!(broker.queue.stats().producers, 1);
 }

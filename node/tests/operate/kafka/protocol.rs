@@ -175,10 +175,35 @@ fn a_repeated_batch_is_stored_once(client: &mut Client) {
     let init = || Some(client.call(&InitProducerIdRequest::default())).filter(|id| id.error_code == ErrorCode::NONE);
     let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = until("an id is issued", init);
     assert!(producer_id >= 0 && epoch == 0);
-    for (first, expected) in [(0, Ok(0)), (0, Ok(0)), (2, Err(ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER)), (1, Ok(1))] {
+    for (first, expected) in [(0, Ok(0)), (0, Ok(0)), (1, Ok(1))] {
         let batch = Batch::build(&[record("x")], Some(Sequence { producer_id, epoch, first }));
         assert_eq!(client.produce(&produce("once", batch.bytes().clone())), expected);
     }
+}
+
+/// Kafka responds with `OUT_OF_ORDER_SEQUENCE_NUMBER` at once, after which librdkafka starts a new epoch.
+#[test]
+fn a_batch_behind_a_gap_is_retried_in_its_epoch_until_the_gap_proves_permanent() {
+    let (cluster, leader) = super::start();
+    let client = &mut Client::connect(&cluster.kafka_addrs().remove(leader));
+    client.create("gaps");
+    until("the partition is served", || client.fetch("gaps", 0, 0).ok());
+    let init = || Some(client.call(&InitProducerIdRequest::default())).filter(|id| id.error_code == ErrorCode::NONE);
+    let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = until("an id is issued", init);
+    let mut send = |first| {
+        let batch = Batch::build(&[record("x")], Some(Sequence { producer_id, epoch, first }));
+        client.produce(&produce("gaps", batch.bytes().clone()))
+    };
+    let retry = Err(ErrorCode::NOT_LEADER_OR_FOLLOWER);
+
+    assert_eq!([1, 0, 1].map(&mut send), [retry, Ok(0), Ok(1)]);
+    for _ in 0..3 {
+        assert_eq!([3; 5].map(&mut send), [retry; 5]);
+        assert_eq!(send(1), Ok(1), "an earlier batch starts the count again");
+    }
+    assert_eq!([3, 4, 3, 4, 3, 4, 3, 4, 3, 4].map(&mut send), [retry; 10]);
+    assert_eq!(send(3), Err(ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER));
+    assert_eq!([2, 3, 4].map(&mut send), [Ok(2), Ok(3), Ok(4)]);
 }
 
 fn topics_are_validated(client: &mut Client) {

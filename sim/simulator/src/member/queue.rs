@@ -57,13 +57,18 @@ struct Client {
     partition: i32,
     /// What it is appending.
     values: Vec<Bytes>,
+    /// An idempotent producer's next batch, which it sends without knowing the outcome of `values`.
+    successor: Vec<Bytes>,
+    /// Whether its last Produce carried `successor`.
+    has_sent_successor: bool,
     /// The end of the partition as far as any client had seen it when the append or the linearizable fetch began.
     end_min: Option<i64>,
 }
 
 #[derive(Debug)]
 enum Role {
-    /// Sends each batch until it is acknowledged, and sometimes once more.
+    /// Sends each batch until it is acknowledged, and sometimes once more. Up to two batches are unacknowledged. Like
+    /// librdkafka, it resends both in a new epoch if one is out of order.
     Idempotent(Option<Sequence>),
     /// Sends each batch once, as a produce operation or a transaction.
     Plain,
@@ -72,11 +77,25 @@ enum Role {
     },
 }
 
+impl Client {
+    /// The values of its last append.
+    fn sent(&self) -> &[Bytes] {
+        if self.has_sent_successor { &self.successor } else { &self.values }
+    }
+}
+
 impl QueueClients {
     pub fn new(rng: &Rng, awaits_data: bool) -> Self {
         let clients = (0..PARTITIONS).flat_map(|partition| {
             let roles = [Role::Idempotent(None), Role::Plain, Role::Consumer { offset: 0 }];
-            roles.map(|role| Client { role, partition, values: Vec::new(), end_min: None })
+            roles.map(|role| Client {
+                role,
+                partition,
+                values: Vec::new(),
+                successor: Vec::new(),
+                has_sent_successor: false,
+                end_min: None,
+            })
         });
         let (rng, idle) = (rng.fork("queue"), clients.collect());
         Self {
@@ -190,7 +209,7 @@ impl QueueClients {
     fn next_call(&mut self, client: &mut Client, group: GroupId) -> Call {
         let partition = client.partition;
         let end = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |((_, last), _)| last + 1);
-        let sequence = match &mut client.role {
+        let mut sequence = match &mut client.role {
             Role::Consumer { offset } => {
                 *offset = [self.rng.below(end as u64 + 1) as i64, end, *offset][self.rng.below(3) as usize];
                 client.end_min = self.rng.coin().then_some(end);
@@ -200,13 +219,22 @@ impl QueueClients {
             Role::Idempotent(sequence) => *sequence,
             Role::Plain => None,
         };
+        client.has_sent_successor = false;
         if sequence.is_none() || client.values.is_empty() {
-            let first = self.next_value;
-            self.next_value += self.rng.range(1, 3);
-            client.values = (first..self.next_value).map(|value| value.to_string().into()).collect();
+            client.values = self.new_values();
             client.end_min = Some(end);
+        } else if let Some(sequence) = &mut sequence
+            // Before the first batch is stored, the queue may accept any sequence number.
+            && sequence.first > 0
+            && self.rng.coin()
+        {
+            if client.successor.is_empty() {
+                client.successor = self.new_values();
+            }
+            sequence.first += client.values.len() as i32;
+            client.has_sent_successor = true;
         }
-        let values = client.values.iter().cloned();
+        let values = client.sent().iter().cloned();
         if sequence.is_none() && group.0 == 0 && self.rng.coin() {
             let steps = values.map(|value| Publish { partition: Some(partition), ..Publish::new(TOPIC, value) }.into());
             return Call::write(Op::Txn(Txn { success: steps.collect(), ..Txn::default() }));
@@ -221,6 +249,12 @@ impl QueueClients {
         }]))
     }
 
+    fn new_values(&mut self) -> Vec<Bytes> {
+        let first = self.next_value;
+        self.next_value += self.rng.range(1, 3);
+        (first..self.next_value).map(|value| value.to_string().into()).collect()
+    }
+
     fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
             QueueReply::Quotas(_) | QueueReply::BrokerSettings(_) => {}
@@ -232,9 +266,14 @@ impl QueueClients {
             QueueReply::Producer(producer_id) => {
                 client.role = Role::Idempotent(Some(Sequence { producer_id, epoch: 0, first: 0 }))
             }
-            QueueReply::Produce(results) => {
-                self.acknowledged(client, results[0].map_err(|e| e.to_string())?.base_offset, counters)?
-            }
+            QueueReply::Produce(results) => match (results[0], &mut client.role) {
+                (Ok(appended), _) => self.acknowledged(client, appended.base_offset, counters)?,
+                (Err(QueueError::SequenceGap), _) if client.has_sent_successor => {}
+                (Err(QueueError::OutOfOrderSequence), Role::Idempotent(Some(sequence))) => {
+                    *sequence = Sequence { epoch: sequence.epoch + 1, first: 0, ..*sequence };
+                }
+                (Err(error), _) => return Err(error.to_string()),
+            },
             QueueReply::Txn(decided) => self.acknowledged(client, decided.records[0].offset.unwrap(), counters)?,
             QueueReply::Fetch(plan) => {
                 let source = if plan.is_slow() { "fetch from the store" } else { "fetch from memory" };
@@ -264,14 +303,17 @@ impl QueueClients {
         if Some(base_offset) < client.end_min {
             return Err(format!("offset {base_offset} precedes an older record"));
         }
-        for (offset, value) in (base_offset..).zip(&client.values) {
+        for (offset, value) in (base_offset..).zip(client.sent()) {
             self.see(client.partition, offset, value)?;
         }
-        if let Role::Idempotent(Some(sequence)) = &mut client.role {
+        if !client.has_sent_successor
+            && let Role::Idempotent(Some(sequence)) = &mut client.role
+        {
             if self.rng.below(4) == 0 {
                 counters.hit("batch repeated");
             } else {
-                sequence.first += std::mem::take(&mut client.values).len() as i32;
+                sequence.first += client.values.len() as i32;
+                client.values = std::mem::take(&mut client.successor);
             }
         }
         Ok(())

@@ -117,10 +117,14 @@ pub fn restore_dead_letter(letter: &mut RawRecord) -> Option<String> {
 }
 
 /// Creates a retry topic that accepts and keeps each restored dead letter, whatever the defaults of the brokers are.
-/// Compaction would reject jobs without a key, and remove those that share one.
+/// Compaction would reject jobs without a key, and remove those that share one. Retention could not wait for a share
+/// group that has not found the topic yet.
 pub fn create_retry_topic(name: &str) -> CreateTopicsRequest {
-    let values =
-        [(Setting::CleanupPolicy, "delete".into()), (Setting::MaxMessageBytes, (2 * BATCH_BYTES_DEFAULT).to_string())];
+    let values = [
+        (Setting::CleanupPolicy, "delete".into()),
+        (Setting::RetentionMs, "-1".into()),
+        (Setting::MaxMessageBytes, (2 * BATCH_BYTES_DEFAULT).to_string()),
+    ];
     let configs = values.map(|(setting, text)| CreatableTopicConfig { name: setting.name().into(), value: Some(text) });
     let topic = CreatableTopic {
         name: name.into(),
@@ -166,6 +170,17 @@ mod tests {
         letter.headers.insert(0, header("order", "42"));
         assert_eq!(restore_dead_letter(&mut letter).as_deref(), Some("jobs.retry.workers"));
         assert_eq!(letter.headers, [header("order", "42")]);
+    }
+
+    #[test]
+    fn a_redriven_job_keeps_its_identity_and_never_expires() {
+        let mut letter = RawRecord { value: Some("job".into()), ..letter_without_copy("jobs") };
+        letter.headers.insert(0, header("triune-id", "7"));
+        let topic = restore_dead_letter(&mut letter).unwrap();
+        assert_eq!(letter.headers, [header("triune-id", "7")]);
+
+        let configs = create_retry_topic(&topic).topics.remove(0).configs;
+        assert!(configs.iter().any(|it| it.name == "retention.ms" && it.value.as_deref() == Some("-1")));
     }
 
     #[test]

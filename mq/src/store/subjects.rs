@@ -72,7 +72,7 @@ impl Op {
                 }
                 share::Op::Configure(it) => order(&mut stamp, Kind::ShareSettings, &it.group_id),
                 share::Op::Reset(_) | share::Op::Delete(_) => order(&mut stamp, Kind::Offsets, op.group_id()),
-                share::Op::Start(_) | share::Op::Acquire(_) | share::Op::Acknowledge(_) => {}
+                share::Op::Start(_) | share::Op::Hold(_) | share::Op::Acquire(_) | share::Op::Acknowledge(_) => {}
             },
             // Creations do not reject each other: many clients may create a topic concurrently, and must all learn that
             // it exists. Only a later deletion rejects a creation.

@@ -68,6 +68,11 @@ impl Reader {
         T::decode(self)
     }
 
+    /// Whether all input has been read.
+    pub(crate) const fn is_at_end(&self) -> bool {
+        self.input.is_empty()
+    }
+
     pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
         if self.flexible {
             for _ in 0..self.varint()? {

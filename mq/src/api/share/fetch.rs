@@ -27,7 +27,7 @@ use crate::api::produce::DECODERS;
 use crate::api::session::Session;
 use crate::api::{LEADER_WAIT_MAX, embedded};
 use crate::names::retry_topic;
-use crate::share::{Acquire, Availability, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
+use crate::share::{Acquire, Availability, Hold, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
 use crate::store::requests;
 use crate::tasks::reads::{blocking, finish};
 use crate::wire::{
@@ -247,6 +247,13 @@ impl ShareHandler {
                 self.archive_exhausted(consumer, group, availability.exhausted).await;
             }
             availability = self.availability(group, &poll).await?;
+        }
+        if !availability.outdated_holds.is_empty() {
+            let partitions = std::mem::take(&mut availability.outdated_holds);
+            let hold =
+                Hold { group_id: poll.group_id.clone(), partitions, holds_records: poll.rules.keeps_dead_letters() };
+            // A failure must not keep records from the consumer. The next poll tries again.
+            let _ = write_share(&self.router, group, Op::Hold(hold)).await;
         }
 
         // `idle` has the ends of the partitions in which a new record could be delivered immediately. `plan` reads the

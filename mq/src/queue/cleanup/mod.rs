@@ -164,7 +164,7 @@ struct Job {
     appended_bytes: u64,
     /// The last stable offset.
     stable_end: i64,
-    /// Retention by time removes nothing from this offset on.
+    /// Retention by time removes nothing from this offset on: it has arrived late, or a share group waits for it.
     held_from: i64,
     /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
@@ -268,7 +268,8 @@ impl Queue {
         if let Some(retention_ms) = topic.settings.retention(Setting::RetentionMs)
             && job.needs_trim()
         {
-            job.held_from = partition.late_from(wall_time_ms, retention_ms).unwrap_or(i64::MAX);
+            let holds = [partition.late_from(wall_time_ms, retention_ms), self.shares.held_from(&topic.name, id.index)];
+            job.held_from = holds.into_iter().flatten().min().unwrap_or(i64::MAX);
         }
         if !job.needs_trim() && !job.needs_compaction() {
             return None;

@@ -18,6 +18,7 @@
 //!    other.
 //! 4. Applying reads no records. The proposer reads them, and logs what it has found.
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
+//! 6. Retention by time waits for a share group that keeps dead letters, from its first poll of a partition on.
 //!
 //! To serve a consumer, the caller reads the [`Availability`]. It logs the resulting [`Acquisition`]s, which list the
 //! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as
@@ -40,8 +41,8 @@ use std::collections::BTreeSet;
 pub(crate) use self::members::are_valid_ids;
 pub use self::offer::{Availability, CopyPlan, Offer, OfferPlan, Poll};
 pub use self::op::{
-    Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, Configure, Copies, Heartbeat, LockHolder, OffsetRange, Op,
-    Partition, PartitionAcks, Query, Remainder, ShareReply, Start,
+    Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, Configure, Copies, Heartbeat, Hold, LockHolder,
+    OffsetRange, Op, Partition, PartitionAcks, Query, Remainder, ShareReply, Start,
 };
 pub(crate) use self::settings::GroupSetting;
 pub use self::settings::{GroupSettings, Rules};
@@ -69,6 +70,10 @@ impl Queue {
             Op::Reset(reset) => ShareReply::Code(self.reset_share(reset).into()),
             Op::Delete(id) => ShareReply::Code(self.delete_share(id).into()),
             Op::Start(start) => ShareReply::Code(self.start_share(start).into()),
+            Op::Hold(hold) => {
+                self.hold_records(hold);
+                ShareReply::Code(ErrorCode::NONE)
+            }
             Op::Acquire(acquire) => ShareReply::Acquired(self.acquire_records(acquire, now_ms)),
             Op::Acknowledge(ack_op) => ShareReply::Acknowledged(self.acknowledge_records(ack_op, now_ms)),
         }
@@ -120,6 +125,7 @@ impl Queue {
                 let mut window = Window::new(place.offsets.start.max(*offset));
                 // The count is exported as a counter, so it must not fall. The reset ends every lock.
                 window.discarded = old.map_or(0, |old| self.discarded(&place.name, old, u64::MAX));
+                window.holds_records = old.is_some_and(|old| old.holds_records);
                 self.shares.put_window(group_id, place.name, window);
             }
         }
@@ -143,6 +149,16 @@ impl Queue {
             self.shares.put_window(group_id, name, Window::new(if *offset < 0 { offsets.end } else { *offset }));
         }
         Ok(())
+    }
+
+    /// Marks the windows that exist.
+    fn hold_records(&mut self, Hold { group_id, partitions, holds_records }: &Hold) {
+        for partition in partitions {
+            let Some(place) = self.local_partition(*partition) else { continue };
+            let Some(mut window) = self.shares.window(group_id, &place).cloned() else { continue };
+            window.holds_records = *holds_records;
+            self.shares.put_window(group_id, place.name, window);
+        }
     }
 
     /// Sets the start offsets here, and sends them to the other groups.

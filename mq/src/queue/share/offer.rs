@@ -48,6 +48,9 @@ pub struct Poll {
 pub struct Availability {
     /// The partitions without a start offset, which need an [`Op::Start`](super::Op::Start).
     pub unstarted: Vec<Partition>,
+    /// The partitions that need an [`Op::Hold`](super::Op::Hold), because the share group has begun or ceased to keep
+    /// dead letters.
+    pub outdated_holds: Vec<Partition>,
     /// The partitions with records whose last delivery attempt has timed out. They need an
     /// [`Op::Acknowledge`](super::Op::Acknowledge) without acknowledgements.
     pub exhausted: Vec<Partition>,
@@ -99,6 +102,7 @@ impl Queue {
         let Poll { group_id, rules, now_ms, .. } = poll;
         let can_archive = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
         let mut unstarted = Vec::new();
+        let mut outdated_holds = Vec::new();
         let mut exhausted = Vec::new();
         let mut awaits_dead_letter_topic = false;
         let mut idle = Vec::new();
@@ -113,6 +117,9 @@ impl Queue {
                 unstarted.push(partition);
                 continue;
             };
+            if window.holds_records != rules.keeps_dead_letters() {
+                outdated_holds.push(partition);
+            }
             let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
             next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
             if with(State::Exhausted).next().is_some() {
@@ -153,7 +160,7 @@ impl Queue {
             records_max: poll.records_max,
             whole_batches: poll.whole_batches,
         };
-        Availability { unstarted, exhausted, awaits_dead_letter_topic, idle, next_expiry_ms, plan }
+        Availability { unstarted, outdated_holds, exhausted, awaits_dead_letter_topic, idle, next_expiry_ms, plan }
     }
 
     /// Reads records for the [`Remainder`](super::Remainder) of an acknowledgement.

@@ -39,6 +39,8 @@ pub enum Op {
     Acquire(Acquire),
     /// Releases or renews locks, and appends dead letters.
     Acknowledge(Acknowledge),
+    /// Sets whether retention by time waits for the share group.
+    Hold(Hold),
 }
 
 messages! {
@@ -60,6 +62,14 @@ messages! {
         group_id: String,
         /// The offset for each partition. -1 is the end of the partition.
         starts: BTreeMap<Partition, i64>,
+    }
+
+    /// Makes retention by time wait for a share group that keeps dead letters, or ends that. The settings may be in
+    /// another group than the partition, so a poll logs this when it finds that they differ from the window.
+    pub struct Hold {
+        group_id: String,
+        partitions: Vec<Partition>,
+        holds_records: bool,
     }
 
     /// Acquires the requested records that are still available.
@@ -190,6 +200,7 @@ impl Op {
             | Self::Reset(Reset { group_id, .. })
             | Self::Delete(group_id)
             | Self::Start(Start { group_id, .. })
+            | Self::Hold(Hold { group_id, .. })
             | Self::Acquire(Acquire { group_id, .. })
             | Self::Acknowledge(Acknowledge { group_id, .. }) => group_id,
         }
@@ -295,6 +306,7 @@ impl Wire for Op {
             5 => Self::Start(reader.read()?),
             6 => Self::Acquire(reader.read()?),
             7 => Self::Acknowledge(reader.read()?),
+            8 => Self::Hold(reader.read()?),
             _ => return Err(DecodeError::Malformed("unknown share group operation")),
         })
     }
@@ -308,6 +320,7 @@ impl Wire for Op {
             Self::Start(body) => writer.variant(5, body),
             Self::Acquire(body) => writer.variant(6, body),
             Self::Acknowledge(body) => writer.variant(7, body),
+            Self::Hold(body) => writer.variant(8, body),
         }
     }
 }

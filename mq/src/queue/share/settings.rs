@@ -64,6 +64,13 @@ messages! {
     }
 }
 
+impl Rules {
+    /// Whether failed records go to a dead-letter topic.
+    pub(crate) const fn keeps_dead_letters(&self) -> bool {
+        !self.dead_letter_topic.is_empty()
+    }
+}
+
 impl GroupSetting {
     /// All settings, ordered by name.
     pub(crate) const ALL: [Self; 21] = [

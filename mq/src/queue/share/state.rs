@@ -93,6 +93,13 @@ impl Shares {
         self.windows.get(group_id)?.get(&place.name)
     }
 
+    /// Returns the lowest start offset of the share groups for which retention by time waits in a partition.
+    pub(crate) fn held_from(&self, topic: &str, index: i32) -> Option<i64> {
+        let name = TopicPartition::new(topic, index);
+        let windows = self.windows.values().filter_map(|windows| windows.get(&name));
+        windows.filter(|window| window.holds_records).map(Window::start).min()
+    }
+
     /// Stores a window. It reserves the most memory that acknowledgements can need, so that none of them must be
     /// rejected.
     pub(super) fn put_window(&mut self, group_id: &str, name: TopicPartition, mut window: Window) {

@@ -27,6 +27,8 @@ pub(super) struct Window {
     spans: BTreeMap<i64, Span>,
     /// How many records became done although they were neither accepted nor kept as a dead letter.
     pub(super) discarded: u64,
+    /// Whether retention by time waits for the records from the start on. See [`Hold`](super::Hold).
+    pub(super) holds_records: bool,
 }
 
 /// The state of consecutive records. The default is that of a record that was never delivered.
@@ -72,7 +74,7 @@ impl Span {
 
 impl Window {
     pub(super) fn new(start: i64) -> Self {
-        Self { start: start.clamp(0, OFFSET_MAX), spans: BTreeMap::new(), discarded: 0 }
+        Self { start: start.clamp(0, OFFSET_MAX), spans: BTreeMap::new(), discarded: 0, holds_records: false }
     }
 
     pub(super) const fn start(&self) -> i64 {
@@ -142,7 +144,8 @@ impl Window {
 
 impl Wire for Window {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let window = Self { start: reader.read()?, spans: reader.read()?, discarded: reader.read()? };
+        let (start, spans, discarded) = (reader.read()?, reader.read()?, reader.read()?);
+        let window = Self { start, spans, discarded, holds_records: !reader.is_at_end() && reader.read::<bool>()? };
         let is_valid = window.start >= 0 && window.spans.keys().all(|end| *end > window.start);
         // The bound lies above `OFFSET_MAX`, and leaves headroom so that sums of offsets cannot overflow.
         let is_valid = is_valid && window.end() < i64::MAX / 4 * 3;
@@ -153,6 +156,10 @@ impl Wire for Window {
         self.start.encode(writer);
         self.spans.encode(writer);
         self.discarded.encode(writer);
+        // Without the flag, the row and its digest are those of a release that does not know it.
+        if self.holds_records {
+            self.holds_records.encode(writer);
+        }
     }
 }
 

@@ -562,3 +562,46 @@ fn settings_and_acknowledgements_are_validated() {
         assert!(parse(&[(0, 1, &[1]), bad]).is_err(), "{bad:?}");
     }
 }
+
+/// Runs the cleaner long after the records of partition 0 have expired, and returns its start offset.
+fn start_after_cleaning(all: &mut Cluster) -> i64 {
+    all.restart(0);
+    let mut cleaner = all.queues[0].cleaner("", 1_000_000, 1_000_000);
+    while let Some(cleanups) = cleaner.step() {
+        assert!(all.queues[0].clean(&cleanups));
+    }
+    all.queues[0].offsets("t", 0).unwrap().start
+}
+
+/// Logs what a poll of partition 0 does after the dead-letter topic has changed.
+fn update_hold(all: &mut Cluster) {
+    let partitions = all.availability(0, 1, false).outdated_holds;
+    assert_eq!(partitions, [(all.topic_id, 0)]);
+    let hold = Hold { group_id: "g".into(), partitions, holds_records: all.rules.keeps_dead_letters() };
+    assert_eq!(all.code_in(0, Op::Hold(hold)), ErrorCode::NONE);
+    assert!(all.availability(0, 1, false).outdated_holds.is_empty());
+}
+
+#[test]
+fn retention_by_time_waits_for_a_share_group_that_keeps_dead_letters() {
+    let mut all = Cluster::new();
+    all.set("t", &[(Setting::RetentionMs, "100")]);
+    (0..4).for_each(|_| all.produce(0, 1));
+    update_hold(&mut all);
+    assert_eq!(start_after_cleaning(&mut all), 0);
+
+    assert_eq!(all.poll("a", 1), [(0, 1)]);
+    all.ack("a", &[(0..1, Accept)]).unwrap();
+    assert_eq!(start_after_cleaning(&mut all), 1);
+
+    let starts = [((all.topic_id, 0), 2)].into();
+    assert_eq!(all.reset(Reset { starts, ..Reset::default() }), ErrorCode::NONE);
+    assert_eq!(start_after_cleaning(&mut all), 2, "a reset keeps the hold");
+
+    all.set("t", &[(Setting::RetentionBytes, "1")]);
+    assert_eq!(start_after_cleaning(&mut all), 3, "the size limit does not wait");
+
+    all.rules.dead_letter_topic.clear();
+    update_hold(&mut all);
+    assert_eq!(start_after_cleaning(&mut all), 4);
+}

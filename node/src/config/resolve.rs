@@ -409,6 +409,13 @@ impl Texts<'_> {
         {
             self.defaults.push(("mq.bucket_delete_delay", self.text("archive.retention")));
         }
+        // It also needs the calls that the sources have applied since then.
+        if !self.text("archive.url").is_empty()
+            && let Ok(retention) = duration(&self.text("archive.retention"))
+            && duration(known("source.retention").default).is_ok_and(|least| retention > least)
+        {
+            self.defaults.push(("source.retention", self.text("archive.retention")));
+        }
         if !self.text("tls.peer_ca").is_empty() {
             self.defaults.extend([("tls.peer_cert", self.text("tls.cert")), ("tls.peer_key", self.text("tls.key"))]);
         }

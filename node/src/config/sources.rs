@@ -45,7 +45,7 @@ pub(super) const KEY: Key = Key {
 settings! {
     /// The section `source`, without its URLs.
     pub struct SourceHistory {
-        /// How long a source database retains applied outbox rows, for replay after a restore
+        /// How long a source retains applied outbox rows for replay; by default no shorter than an archive lasts
         retention: Duration = duration, shared("source.retention", "source-retention", "1d").named("DURATION");
         /// Maximum size of the applied outbox rows in a source database; the oldest are deleted first
         retention_bytes: u64 = size, shared("source.retention_size", "source-retention-size", "1GiB").named("SIZE");

@@ -223,6 +223,20 @@ fn a_default_topic_must_fit_into_the_limit_of_partitions() {
 }
 
 #[test]
+fn the_history_of_a_source_lasts_as_long_as_the_archive() {
+    let hours = |written: &[(&str, &str)]| {
+        let written = [&[("source.urls", "shop=postgres://triune@localhost/shop")], written].concat();
+        start(&written).unwrap().source_history.retention.as_secs() / 3600
+    };
+    let archive = ("archive.url", "file:///var/lib/archive");
+    assert_eq!(hours(&[]), 24);
+    assert_eq!(hours(&[archive]), 7 * 24);
+    assert_eq!(hours(&[archive, ("archive.retention", "30d")]), 30 * 24);
+    assert_eq!(hours(&[archive, ("archive.retention", "2h")]), 24);
+    assert_eq!(hours(&[archive, ("source.retention", "3h")]), 3);
+}
+
+#[test]
 fn a_setting_of_a_feature_that_is_off_is_rejected() {
     for (key, value, feature) in [
         ("archive.retention", "30d", "archive.url"),

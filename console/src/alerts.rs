@@ -1,8 +1,9 @@
 //! The one list of what can be wrong with a cluster. Each entry is both a Prometheus alert and a kind of
 //! [`Problem`](crate::Problem).
 //!
-//! To add one, list it here, report it in `problems.rs`, and give it a rule in `deploy/monitoring/alerts.yml`, a case in
-//! `alerts.test.yml` and a section in `docs/operating/monitoring.md`. `node/tests/house/alerts.rs` checks all of that.
+//! To add one, list it here, report it in `problems.rs` or `backlogs.rs`, and give it a rule in
+//! `deploy/monitoring/alerts.yml`, a case in `alerts.test.yml` and a section in `docs/operating/monitoring.md`.
+//! `node/tests/house/alerts.rs` checks all of that.
 //! A rule needs no metric of its own: `triune_problems` counts each member's problems by their alert.
 
 macro_rules! alerts {
@@ -54,6 +55,8 @@ alerts! {
     ObjectLost,
     BackgroundWorkFailing,
     LimitNear,
+    ConsumerGroupStuck,
+    RecordsHeld,
     SourceStalled,
     SourceRejections,
     TrackingFailing,

@@ -39,8 +39,10 @@ impl Console {
     ) -> Self {
         let recorder = Recorder::new(host, listeners, cache.clone(), commits, configuration);
         let queue = Arc::new(Inspector::add(host));
+        let status_poll = Arc::new(StatusPoll::add(host, recorder));
+        host.spawn(Arc::clone(&status_poll.recorder).watch_backlogs(Arc::clone(&queue)));
         Self(Site {
-            status_poll: Arc::new(StatusPoll::add(host, recorder)),
+            status_poll,
             requests: RequestPoll::add(host, listeners),
             logins: listeners.logins().clone(),
             queue,

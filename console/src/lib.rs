@@ -38,6 +38,7 @@
 mod alerts;
 mod archive;
 mod audit;
+mod backlogs;
 mod blocking;
 mod cluster;
 mod commits;

@@ -20,11 +20,13 @@ use triune_member::host::{Host, Metrics};
 use triune_member::internal::process;
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};
+use triune_mq::internal::api::Inspector;
 use triune_mq::internal::corrupt_chunks;
 use triune_mq::internal::store::requests;
 use triune_txn::source::{self, Sources};
 
 use crate::archive::Archive;
+use crate::backlogs::{BACKLOGS_INTERVAL, Backlogs};
 use crate::commits::{CommitStats, committed_by_clients};
 use crate::fault_tolerance::FaultTolerance;
 use crate::groups::Groups;
@@ -61,6 +63,8 @@ pub(crate) struct Recorder {
     source_history: Mutex<Option<SourceHistory>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
     source_reports: Mutex<Vec<source::Report>>,
+    /// The problems of consumer groups and share groups. Empty unless this member leads group 0.
+    backlog_problems: Mutex<Vec<Problem>>,
 }
 
 /// What the events are derived from.
@@ -100,6 +104,7 @@ impl Recorder {
             cluster_name: Mutex::default(),
             source_history: Mutex::default(),
             source_reports: Mutex::default(),
+            backlog_problems: Mutex::default(),
         }
     }
 
@@ -147,6 +152,20 @@ impl Recorder {
             }
             if let Ok(reports) = reports {
                 self.keep_source_reports(reports);
+            }
+        }
+    }
+
+    /// Samples the lag of consumers while this member leads group 0. It runs until it is dropped.
+    pub(crate) async fn watch_backlogs(self: Arc<Self>, queue: Arc<Inspector>) {
+        let mut backlogs = Backlogs::default();
+        loop {
+            tokio::time::sleep(BACKLOGS_INTERVAL).await;
+            if !self.is_leader() {
+                backlogs = Backlogs::default();
+                self.backlog_problems.lock().clear();
+            } else if let Some(problems) = backlogs.check(&queue, &self.name, self.started_at.elapsed()).await {
+                *self.backlog_problems.lock() = problems;
             }
         }
     }
@@ -242,6 +261,7 @@ impl Recorder {
             .extend(self.member_client.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
         problems.extend(self.disk.archive().iter().flat_map(|status| problems::of_archive(&self.name, status)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
+        problems.extend(self.backlog_problems.lock().iter().cloned());
 
         let topology = self.member_client.topology().borrow().clone();
         // The other problems that affect a quorum also make the member fall behind, and explain why.

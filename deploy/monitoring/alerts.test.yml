@@ -369,6 +369,8 @@ tests:
       - {series: 'triune_groups_repairing{job="triune", instance="a"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneNoFaultTolerance"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneBackgroundWorkFailing"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneConsumerGroupStuck"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneRecordsHeld"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneTrackingFailing"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneReplacedClusterRunning"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneFileUnreadable"}', values: 1x70}
@@ -379,6 +381,8 @@ tests:
           - {value: 1, labels: '{alertname="TriuneStateRepairing", job="triune", instance="a"}'}
           - {value: 1, labels: '{alertname="TriuneNoFaultTolerance", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneBackgroundWorkFailing", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneConsumerGroupStuck", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneRecordsHeld", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneTrackingFailing", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneReplacedClusterRunning", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneFileUnreadable", job="triune", instance="a"}'}

@@ -249,6 +249,22 @@ groups:
           summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}."
           runbook: docs/operating/monitoring.md#triunelimitnear
 
+      - alert: TriuneConsumerGroupStuck
+        expr: max by (job) (triune_problems{alert="TriuneConsumerGroupStuck"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer group of {{ $labels.job }} has members and lag, but does not advance."
+          runbook: docs/operating/monitoring.md#triuneconsumergroupstuck
+
+      - alert: TriuneRecordsHeld
+        expr: max by (job) (triune_problems{alert="TriuneRecordsHeld"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A share group of {{ $labels.job }} holds records past their retention."
+          runbook: docs/operating/monitoring.md#triunerecordsheld
+
       - alert: TriuneSourceStalled
         expr: |
           max by (job, source) (triune_source_state{state="running"}) == 0

@@ -53,6 +53,8 @@ pub struct PartitionLag {
     pub lag: i64,
     /// How many records a share group has given up without a dead letter, or lost to retention.
     pub discarded: u64,
+    /// The topic's `retention.ms`, if a share group keeps its next records from expiring at that age.
+    pub held_after_ms: Option<u64>,
 }
 
 /// What one group knows of a share group. Members send it to each other.
@@ -82,6 +84,9 @@ pub(crate) struct PartitionBacklog {
     pub(crate) lag: i64,
     #[prost(uint64, tag = "5")]
     pub(crate) discarded: u64,
+    /// See [`PartitionLag::held_after_ms`].
+    #[prost(uint64, optional, tag = "6")]
+    pub(crate) held_after_ms: Option<u64>,
 }
 
 impl LagReport {
@@ -98,6 +103,7 @@ impl LagReport {
                     committed: it.start_offset,
                     lag: it.lag,
                     discarded: it.discarded,
+                    held_after_ms: it.held_after_ms,
                 };
                 topics.entry(it.topic).or_default().push(at);
             }
@@ -168,6 +174,7 @@ impl Coordinator {
                     committed: at.offset,
                     lag: 0,
                     discarded: 0,
+                    held_after_ms: None,
                 });
                 (topic.clone(), lags.collect())
             });
@@ -255,7 +262,8 @@ mod tests {
         gaps.push(5..1_000);
         let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
         (0..2).for_each(|index| owner.gaps.insert("t", index, &gaps));
-        let at = |partition, committed, lag| PartitionLag { partition, committed, lag, discarded: 0 };
+        let at =
+            |partition, committed, lag| PartitionLag { partition, committed, lag, discarded: 0, held_after_ms: None };
         let topics = vec![("t".into(), vec![at(0, 4, 0), at(1, 5, 0)]), ("unknown".into(), vec![at(0, 4, 0)])];
         let groups = vec![ConsumerGroupLag { id: "g".into(), is_share_group: false, members: 0, topics }];
 

@@ -228,7 +228,7 @@ fn the_history_of_a_source_lasts_as_long_as_the_archive() {
         let written = [&[("source.urls", "shop=postgres://triune@localhost/shop")], written].concat();
         start(&written).unwrap().source_history.retention.as_secs() / 3600
     };
-    let archive = ("archive.url", "file:///var/lib/archive");
+    let archive = ("archive.url", "/archive");
     assert_eq!(hours(&[]), 24);
     assert_eq!(hours(&[archive]), 7 * 24);
     assert_eq!(hours(&[archive, ("archive.retention", "30d")]), 30 * 24);

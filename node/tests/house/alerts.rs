@@ -25,7 +25,7 @@ fn each_alert_has_a_problem_a_rule_a_test_and_a_runbook() {
     assert_eq!(listed(&read("deploy/monitoring/alerts.yml"), "- alert: "), names, "the rules");
     assert_eq!(listed(&read("docs/operating/monitoring.md"), "### "), names, "the runbook");
 
-    let problems = read("console/src/problems.rs");
+    let problems = ["console/src/problems.rs", "console/src/backlogs.rs"].map(read).concat();
     let tests = read("deploy/monitoring/alerts.test.yml");
     for alert in Alert::ALL {
         assert!(problems.contains(&format!("Alert::{alert:?},")), "no problem has the alert {alert:?}");

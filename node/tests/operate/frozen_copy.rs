@@ -63,7 +63,7 @@ impl Drop for FrozenCopy {
 #[test]
 fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    // The record is from 1970, so any retention pass would remove it.
+    // The retention is 1 ms, so any retention pass would remove it.
     old.flag("--mq-cleanup-interval=1h");
     old.bootstrap();
     old.divide_slots_among_three_groups();

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::window::Window;
-use crate::Queue;
 use crate::consumer_group::{Backlog, PartitionBacklog, page};
 use crate::names::TopicPartition;
 use crate::wire::{ShareOffsetsPartition, ShareOffsetsTopic};
+use crate::{Queue, Setting};
 
 impl Queue {
     /// Lists one page of share groups, from `first_id` on. `now_ms` is the log time.
@@ -47,8 +47,26 @@ impl Queue {
         windows.filter_map(move |(name, window)| {
             let (start_offset, lag) = self.start_and_lag(name, window)?;
             let discarded = self.discarded(name, window, now_ms);
-            Some(PartitionBacklog { topic: name.topic.clone(), index: name.index, start_offset, lag, discarded })
+            let held_after_ms = self.held_after_ms(name, window, now_ms);
+            Some(PartitionBacklog {
+                topic: name.topic.clone(),
+                index: name.index,
+                start_offset,
+                lag,
+                discarded,
+                held_after_ms,
+            })
         })
+    }
+
+    /// Returns the retention time if it waits for the window, and not for a late arrival at or below its start.
+    fn held_after_ms(&self, name: &TopicPartition, window: &Window, now_ms: u64) -> Option<u64> {
+        let topic = self.topics.get(&name.topic).filter(|_| window.holds_records)?;
+        let retention_ms = topic.settings.retention(Setting::RetentionMs)?;
+        let partition = self.partitions.get(topic.partition(name.index).ok()?);
+        let late_from = partition.late_from(self.wall_time_ms(now_ms).cast_signed(), retention_ms);
+        let start = window.start().max(partition.start_offset());
+        late_from.is_none_or(|offset| start < offset).then_some(retention_ms.cast_unsigned())
     }
 
     /// Returns the first offset that is not done, and the number of records that are not.

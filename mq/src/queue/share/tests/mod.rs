@@ -587,7 +587,10 @@ fn retention_by_time_waits_for_a_share_group_that_keeps_dead_letters() {
     let mut all = Cluster::new();
     all.set("t", &[(Setting::RetentionMs, "100")]);
     (0..4).for_each(|_| all.produce(0, 1));
+    let held_after_ms = |all: &Cluster| all.queues[0].share_backlogs("", 1)[0].partitions[0].held_after_ms;
+    assert_eq!(held_after_ms(&all), None);
     update_hold(&mut all);
+    assert_eq!(held_after_ms(&all), Some(100));
     assert_eq!(start_after_cleaning(&mut all), 0);
 
     assert_eq!(all.poll("a", 1), [(0, 1)]);

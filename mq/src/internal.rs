@@ -3,7 +3,7 @@
 pub use crate::bucket::{Block, Bucket};
 pub use crate::client::Checkpoint;
 pub use crate::error::{QueueError, SettingError, TxnError};
-pub use crate::names::check_topic_name;
+pub use crate::names::{check_topic_name, dead_letter_topic};
 pub use crate::queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub use crate::queue::delay::{Due, Release};
 pub use crate::queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};

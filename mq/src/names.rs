@@ -38,7 +38,7 @@ pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
 }
 
 /// Returns the name of the dead-letter topic that typed workers use by default.
-pub(crate) fn dead_letter_topic(group_id: &str) -> String {
+pub fn dead_letter_topic(group_id: &str) -> String {
     format!("dlq.{}", group_part(group_id))
 }
 

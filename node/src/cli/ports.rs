@@ -24,6 +24,12 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
+    /// Returns the etcd ports themselves, or `default` if there are no endpoints.
+    pub(super) fn target(&self, default: Option<&str>, credentials: &Credentials) -> Option<Target> {
+        let endpoints = if self.endpoints.is_empty() { vec![default?.to_owned()] } else { self.endpoints.clone() };
+        Some(Target::new(endpoints, TIMEOUT, credentials.clone()))
+    }
+
     /// Returns the address of this port at the first member that has it, or `None` if there are no endpoints.
     pub(super) fn find(&self, port: Listener, credentials: &Credentials) -> anyhow::Result<Option<String>> {
         if self.endpoints.is_empty() {

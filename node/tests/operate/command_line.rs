@@ -22,6 +22,31 @@ fn a_closed_pipe_is_no_failure() {
 }
 
 #[test]
+fn skip_moves_a_record_to_the_dead_letters_and_the_offset_past_it() {
+    let (cluster, _) = one_member(&[]);
+    let run = |line: &str| shell(&cluster, line).unwrap();
+    let parsed = |line: &str| serde_json::from_str::<Value>(&run(&format!("triune {line} --json"))).unwrap();
+    until("the member leads", || shell(&cluster, "triune member list && triune status").ok());
+    run(r"triune topic create t && printf 'k/1:bad\nk:worse\n' | triune produce t --key-separator : -H 'a=1;/%' -H b");
+
+    // The group has no offset before the first skip.
+    let skip = "triune consumer-group skip g --topic t --partition 0";
+    for (offset, key, value) in [(0, "k/1", "bad"), (1, "k", "worse")] {
+        assert!(run(skip).contains(&format!("moved offset {offset} of partition 0 of t to dlq.g")));
+        assert_eq!(parsed("consumer-group describe g")["offsets"][0]["committed"], offset + 1);
+        let letter = parsed("consume dlq.g --offset -1");
+        assert_eq!(letter["offset"], offset);
+        assert_eq!(letter["key"], key);
+        assert_eq!(letter["value"], value);
+        assert_eq!(letter["headers"][0], json!({ "name": "a", "value": "1;/%" }));
+        assert_eq!(letter["headers"][1], json!({ "name": "b", "value": null }));
+        assert_eq!(letter["headers"][4], json!({ "name": "__dlq.errors.offset", "value": offset.to_string() }));
+    }
+    assert!(shell(&cluster, skip).unwrap_err().contains("no record left"));
+    assert!(run("triune topic redrive dlq.g").contains("dead letters sent again: 2"));
+}
+
+#[test]
 fn one_address_serves_every_command_and_every_listing_has_json() {
     let (cluster, addr) = one_member(&[]);
     cluster.add_data_groups(1);

@@ -21,6 +21,7 @@ use triune_mq::wire::{
 };
 use triune_mq::{Batch, Countback, OffsetCount};
 
+use crate::cli::client::Target;
 use crate::cli::credentials::Credentials;
 use crate::cli::ports::Endpoints;
 use crate::config::Listener;
@@ -54,6 +55,13 @@ pub(super) type Partition = (String, i32);
 
 /// The partitions that another replica may serve, each with the reason why this member did not.
 pub(super) type Rejected = Vec<(Partition, anyhow::Error)>;
+
+impl Brokers {
+    /// Returns the etcd ports. With `--brokers` there is no default, because it could belong to another cluster.
+    pub(super) fn etcd(&self) -> Option<Target> {
+        self.endpoints.target(self.brokers.is_empty().then_some("127.0.0.1:2379"), &self.credentials)
+    }
+}
 
 impl Client {
     pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {

@@ -14,8 +14,8 @@ use triune_mq::wire::{
 };
 
 use super::client::{Brokers, Client, check, select_partitions};
-use super::redrive;
 use super::settings::{self, Changes};
+use super::{redrive, skip};
 use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
@@ -53,6 +53,10 @@ enum Action {
     },
     /// Reset a group's offsets for a topic. Its consumers must be stopped
     Reset(Reset),
+    /// Move a consumer group's next record to its dead-letter topic, dlq.GROUP, and its offset past that record
+    ///
+    /// Both happen in one commit, also while the group has members. This command needs the etcd port too.
+    Skip(skip::Options),
 }
 
 #[derive(Debug, Args)]
@@ -88,6 +92,7 @@ struct Group {
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
+    let etcd = options.brokers.etcd();
     let client = &mut Client::new(options.brokers)?;
     let output = match options.action {
         Action::List(format) => list(client)?.render(format),
@@ -101,6 +106,17 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
             settings::list(client, RESOURCE_GROUP, &group).with_context(|| format!("group {group}"))?.render(format)
         }
         Action::Reset(options) => reset(client, options)?,
+        Action::Skip(options) => {
+            let etcd = etcd.context("this command needs the etcd port too; pass --endpoints")?;
+            let group = options.group.clone();
+            let found = find(client, &group)?;
+            ensure!(!found.is_share_group, "{group} is a share group, which moves failed records by itself");
+            let output = skip::run(client, &etcd, options)?;
+            if found.state == "Dead" {
+                eprintln!("note: {group} is a new group");
+            }
+            output
+        }
     };
     Ok(writeln!(io::stdout(), "{output}")?)
 }

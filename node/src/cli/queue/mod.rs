@@ -7,6 +7,7 @@ mod json;
 pub(super) mod produce;
 mod redrive;
 mod settings;
+mod skip;
 pub(super) mod topic;
 
 use std::io;

@@ -40,7 +40,7 @@ pub(super) struct Grants {
     /// Kafka transactional IDs
     #[arg(long, value_name = "NAME")]
     transactional_id: Vec<String>,
-    /// Cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE
+    /// Ids of TXN.ONCE and cursors of TXN.ADVANCE; MQ.COMMIT needs only its consumer group
     #[arg(long, value_name = "NAME")]
     cursor: Vec<String>,
     /// Run Redis scripts and functions on the permitted cache keys. A long script blocks all Redis clients, so --all

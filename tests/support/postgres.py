@@ -78,9 +78,11 @@ class Postgres:
         self.kill(self.ports[0])
         self.start(self.ports[0])
 
-    def fail_over(self):
-        """The old primary returns as the standby."""
+    def fail_over(self, is_standby_down=False):
+        """The old primary returns as the standby. A standby that is down starts only when the primary has gone."""
         self.kill(self.ports[0])
+        if is_standby_down:
+            self.start(self.ports[1])
         self.ports.reverse()
         self.run("pg_ctl", "promote", "--wait", f"--pgdata={self.ports[0]}")
         self.follow(self.ports[1])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from limits.helpers import KIB, MIB, await_usage, redis_client, rejected, start, triune
+from limits.helpers import KIB, MIB, await_usage, redis_client, rejected, start
 
 pytestmark = pytest.mark.long
 
@@ -134,12 +134,13 @@ def test_fill_tokens(single):
 
 def test_invalidated_keys(single):
     redis = redis_client(single, start(single, "--cache-invalidation-window=1h"))
-    keys = [f"{number:03}".ljust(64 * KIB - 200) for number in range(513)]
-    for key in keys:
+    keys = [f"{number:03}".ljust(64 * KIB - 200) for number in range(514)]
+    # The request that crosses the limit is still accepted.
+    for key in keys[:-1]:
         redis.execute_command("INVALIDATE", key)
-    assert [redis.pipeline().set(key, "v").ttl(key).execute()[1] for key in keys[:2]] == [-1, 1]
-    single.until("the dropped mark is counted", lambda: single.metric(0, "triune_cache_dropped_marks_total") == 1)
-    single.until("the status says so", lambda: "may keep stale values" in triune(single, "status"))
+    with rejected("too many keys were invalidated recently"):
+        redis.execute_command("INVALIDATE", keys[-1])
+    assert redis.pipeline().set(keys[0], "v").ttl(keys[0]).execute()[1] == 1
 
 
 def test_script_function_arguments(single):

@@ -87,8 +87,9 @@ def test_many_commands(cluster):
 
 
 def test_record_size(cluster):
+    """The header `triune-id` counts too."""
     redis = redis_client(cluster, start(cluster))
-    assert redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588 - 100)) == [0, 0]
+    assert redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588 - 150)) == [0, 0]
     with rejected("max.message.bytes"):
         redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588))
 

@@ -75,22 +75,23 @@ def test_migration_needs_wal_positions(source):
 
 
 @on_each_version("long")
-def test_failed_command_is_kept_through_a_kill(app, source):
+def test_failed_transaction_is_kept_through_a_kill(app, source):
     cluster = source.cluster
-    # The member applies the transaction, but cannot tell the database of the failed command.
+    # The member rejects the transaction, but cannot tell the database.
     source.run("installer", "ALTER TABLE triune.rejected ADD CONSTRAINT closed CHECK (false)")
     try:
         with source.cache(0) as cache:
-            cache.set("jobs", "a string")
-            app.run("SELECT triune.redis(0, 'LPUSH', 'jobs', 'first'), triune.redis(0, 'INCR', 'others')")
-            cluster.until("the transaction is applied", lambda: cache.exists("others"))
+            cache.mset({"jobs": "a string", "row": "stale"})
+            calls = "triune.redis(0, 'LPUSH', 'jobs', 'first'), triune.redis(0, 'INCR', 'others')"
+            app.run(f"SELECT {calls}, triune.invalidate(0, 'row')")
+            cluster.until("the invalidation is applied", lambda: not cache.exists("row"))
         cluster.stop("m0")
         source.run("postgres", "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE usename = 'reader'")
     finally:
         source.run("installer", "ALTER TABLE triune.rejected DROP CONSTRAINT closed")
     cluster.start_all()
     source.catch_up()
-    rejected = source.run("installer", "SELECT command, args, reason LIKE '%WRONGTYPE%' FROM triune.rejected_calls")
-    assert rejected == [("LPUSH", ["jobs", "first"], True)]
+    rejected = source.run("installer", "SELECT command, reason LIKE '%WRONGTYPE%' FROM triune.rejected_calls")
+    assert {("LPUSH", True), ("INCR", True)} <= set(rejected)
     with source.cache(0) as cache:
-        assert cache.get("others") == "1"
+        assert cache.get("others") is None

@@ -240,14 +240,15 @@ def test_serializable_default(servers):
 
 
 def test_failed_command(servers):
-    """A command that fails while it runs is kept, and a retry repeats only that one."""
+    """A transaction whose command fails while it runs is kept whole, and a retry applies it once."""
     database, member = servers.running()
     member.redis.set("jobs", "a string")
     database.sql("SELECT triune.redis(0, 'INCR', 'others'); SELECT triune.redis(0, 'RPUSH', 'jobs', 'first')")
     database.sql(f"{REJECTED}; SELECT triune.redis(0, 'RPUSH', 'jobs', 'second')")
     member.until("both are kept", lambda: member.source()["rejected"] == 2)
-    command = database.value("SELECT args FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'")
-    assert command == [b"RPUSH", b"jobs", b"first"], command
+    commands = "SELECT array(SELECT command FROM triune.rejected_calls WHERE reason LIKE '%WRONGTYPE%' ORDER BY n)"
+    assert database.value(commands) == ["INCR", "RPUSH"]
+    assert member.redis.get("others") is None
 
     member.triune("source", "retry", "shop")
     member.until("both are kept again", lambda: (member.source()["rejected"], member.source()["backlog"]) == (2, 0))
@@ -361,9 +362,10 @@ def back_up(servers, later_steps, *flags):
 
 
 def test_restore(servers):
-    """A restored cluster gets what it lacks from the database's history, with the same timestamps."""
+    """A restored cluster gets what it lacks from the database's history, with the same timestamps and identities."""
     database, backup, lost = back_up(servers, 200)
     records = lost.records("orders", "%T %k %h %s")
+    assert all("triune-id=" in record for record in records)
     lost.stop("m0")
     member = servers.restore(backup, database)
     member.has_steps(range(1, 101))

@@ -90,11 +90,12 @@ class Stores:
         self.consumer.assign([PARTITION])
 
     def new_records(self):
-        """The key, value and headers of each record since the last call."""
+        """The key, value and headers of each record since the last call, without the header that identifies it."""
         end, records = self.consumer.end_offsets([PARTITION])[PARTITION], []
         while self.consumer.position(PARTITION) < end:
             records += self.consumer.poll(1000).get(PARTITION, [])
-        return [(record.key, record.value, record.headers) for record in records]
+        assert all(record.headers[-1][0] == "triune-id" for record in records)
+        return [(record.key, record.value, record.headers[:-1]) for record in records]
 
     def close(self):
         self.consumer.close()
@@ -195,14 +196,12 @@ def test_txn_exec(enter, cluster, client):
     stores = enter(closing(Stores(cluster)))
     names = [f"{client}/{number}" for number in range(8)]
     line = "3 TXN.ONCE {0} 600 3 SET a/{0} 1 3 SET b/{0} 2 3 KV.PUT {0} 3 4 MQ.PRODUCE {1} {0} 4"
-    expected = ["ok", "null"] * len(names)
+    expected = ["ok", "ok"] * len(names)
     address = cluster.addresses("redis-cluster")[1]
     if client == "lettuce":
         listener = socket.create_server((HOST, next(cluster.free_ports)))
         background(break_twice, listener, cluster.ports[1]["redis"])
         address = f"{HOST}:{listener.getsockname()[1]}"
-        # The first reply is lost, and the idempotency key rejects Lettuce's own retry.
-        expected[0] = "null"
     responses = run_client(client, address, lines=[line.format(name, TOPIC) for name in names for _ in range(2)])
     assert responses == expected, responses
     records = stores.new_records()

@@ -68,8 +68,10 @@ func TestPaymentEffects(t *testing.T) {
 	fetches := events.PollFetches(ctx)
 	noError(t, fetches.Err())
 	event := fetches.Records()[0]
-	noError(t, s.bill(ctx, event))
-	noError(t, s.bill(ctx, event)) // A redelivery must not count.
+	noError(t, s.bill(ctx, event, -1))
+	if s.bill(ctx, event, -1) == nil {
+		t.Error("a redelivery has passed the guard")
+	}
 	if revenue := s.state.Get(ctx, "revenue").Val(); revenue != "30" {
 		t.Errorf("got the revenue %q, want 30", revenue)
 	}

@@ -89,7 +89,7 @@ def sessions():
     return {
         "readme": (PYTEST + page("README.md"), r"order/42\npaid\npaid\npaid\n0\n$"),
         "order": (page("examples/order/README.md", end="## On etcd"), r"the three stores agree\n"),
-        "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){3}3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
+        "guide": (POSTGRES + page("docs/using/guide.md"), r"world\nOK\n(QUEUED\n){4}OK\n3\nOK\n.*COMMIT\n.*ROLLBACK\n"),
         "local": (page("docs/using/local-cluster.md"), r"leader.*--name m4 --join 127"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
@@ -99,7 +99,7 @@ def sessions():
         ),
         "security": (
             users + AS_ANNA + transactions,
-            r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",
+            r"order/42\npaid\n.*42 paid type=OrderPaid,triune-id=[-0-9a-f]{36}\nSUCCESS\n.*\npaid\n$",
         ),
         "stores": ("another_terminal triune dev\n" + stores, r"running\nOK\n2\n.*placed\npaid\n.*payments"),
         "sql": (

@@ -144,12 +144,18 @@ class Run:
         consumer = len(commands) - 1
         self.servers.kill(f"process-{consumer}")
         print(f"killed the consumer at a revenue of {self.revenue()}")
-        # A kill rarely hits the moment that redelivers an event. This redelivers all, so a recipe without its guard
-        # fails.
-        for partition in range(3):
-            self.state.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
         self.start(commands, consumer)
-        self.pay(range(61, 91))
+        self.pay(range(61, 71))
+        billed = sum(AMOUNTS[order] for order in PAID if order < 71)
+        wait_until("the consumer has caught up", lambda: self.revenue() >= billed)
+        expect("revenue", billed, self.revenue())
+        # A kill rarely hits the moment that redelivers an event. But only its guard tells a running consumer of this
+        # reset, so a recipe without one fails.
+        reset = self.state.pipeline().delete("revenue")
+        for partition in range(3):
+            reset.execute_command("MQ.COMMIT", "billing", "orders", partition, 0)
+        reset.execute()
+        self.pay(range(71, 91))
         self.audit()
 
     def audit(self):

@@ -186,7 +186,7 @@ async fn add_up_revenue(shop: &Shop, leadership: &Lock) -> Result<(), Error> {
         let before = totals.get("revenue").await?.map_or(0, |entry| entry.value);
         let after = before + u64::from(placed.cents);
         match shop.db.txn().while_holding(leadership).consume(&event).put(&totals, "revenue", &after).commit().await {
-            // Already counted, as after a reset of the offsets.
+            // The committed offset has moved, as in a reset. The stream continues there.
             Err(error) if matches!(error.downcast_ref(), Some(FailedGuard::Consume { .. })) => continue,
             result => result?,
         };

@@ -43,9 +43,8 @@ class IntegrationTest(TransactionTestCase):
 
         with closing(billing.subscribe()) as consumer:
             event = consumer.poll(30)
-        billing.bill(redis, event)
-        with self.assertLogs(level="WARNING"):
-            billing.bill(redis, event)  # A redelivery must not count.
+        self.assertTrue(billing.bill(redis, event, expected=-1))
+        self.assertFalse(billing.bill(redis, event, expected=-1))  # A redelivery must not count.
         self.assertEqual(redis.get("revenue"), b"30")
 
 

@@ -1,7 +1,6 @@
 import json
-import logging
 
-from confluent_kafka import Consumer
+from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 from django.conf import settings
 from django.core.management import BaseCommand
 from redis import Redis, WatchError
@@ -15,6 +14,7 @@ class Command(BaseCommand):
     def handle(self, *args, **options):
         redis = Redis.from_url(settings.REDIS_URL)
         consumer = subscribe()
+        expected = {}
         while True:
             event = consumer.poll(1)
             if event is None:
@@ -22,8 +22,8 @@ class Command(BaseCommand):
             if event.error():
                 self.stderr.write(str(event.error()))
                 continue
-            # An exception must stop the process: the next event would move the cursor past this one.
-            bill(redis, event)
+            # An exception must stop the process: the next event would move the offset past this one.
+            consume(redis, consumer, expected, event)
 
 
 def subscribe():
@@ -39,18 +39,25 @@ def subscribe():
     return consumer
 
 
-def bill(redis, event):
+def consume(redis, consumer, expected, event):
+    """`expected` has each partition's committed offset, as this process has last read or set it."""
     topic, partition, offset = event.topic(), event.partition(), event.offset()
-    amount = json.loads(event.value())["amount"]
-    # As in Redis, an INCRBY that fails does not undo the other commands.
-    if type(amount) is not int:
-        raise ValueError(f"the amount {amount!r} is not an integer")
-    cursor = f"{GROUP}/{topic}/{partition}"
+    if bill(redis, event, expected.get(partition, offset)):
+        expected[partition] = offset + 1
+        return
+    committed = redis.execute_command("MQ.OFFSET", GROUP, topic, partition)
+    # This also drops the events that were fetched already.
+    consumer.seek(TopicPartition(topic, partition, committed if committed >= 0 else OFFSET_BEGINNING))
+    expected[partition] = committed
+
+
+def bill(redis, event, expected):
+    """Returns False, and changes nothing, unless the committed offset is the expected one."""
     multi = redis.pipeline()
-    multi.execute_command("TXN.ADVANCE", cursor, offset, offset + 1)
-    multi.incrby("revenue", amount)
-    multi.execute_command("MQ.COMMIT", GROUP, topic, partition, offset + 1)
+    multi.incrby("revenue", json.loads(event.value())["amount"])
+    multi.execute_command("MQ.COMMIT", GROUP, event.topic(), event.partition(), event.offset() + 1, "IF", expected)
     try:
         multi.execute()
-    except WatchError:  # The guard failed.
-        logging.warning("skipped event %d, because the cursor %s is past it", offset, cursor)
+    except WatchError:
+        return False
+    return True

@@ -4,7 +4,8 @@
 //! applied. To raise the version, a member logs a no-op with the higher number in group 0.
 //!
 //! 1. The version never decreases. Above [`ClusterVersion::ATOMIC_COMMIT`], only an operator raises it, and only if
-//!    every member has announced that it understands the new one. A new cluster starts with the newest version of its first leader.
+//!    every member has announced that it understands the new one. A new cluster starts with the newest version of its
+//!    first leader.
 //! 2. Nothing that a version adds is logged, stored or sent to a peer before the cluster has that version.
 //! 3. A binary understands every version from [`ClusterVersion::OLDEST`] to its newest. It stops at the first command,
 //!    state or peer with a higher one. It rejects data with a lower one, and leaves that data as it is.

@@ -61,7 +61,8 @@ def test_retry_does_not_publish_again(stores, name):
         first, second = (multi(stores.redis, *order(name), ["PUBLISH", name, "paid"]) for _ in range(2))
         stores.redis.publish(name, "end")
         assert [subscriber.get_message(timeout=30)["data"] for _ in range(2)] == [b"paid", b"end"]
-    assert second == first
+    # The message is not part of the commit, so its reply counts the receivers of each attempt.
+    assert (second[:-1], first[-1], second[-1]) == (first[:-1], 1, 0)
 
 
 def test_other_commands_get_an_error(stores, name):

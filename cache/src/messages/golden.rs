@@ -124,7 +124,7 @@ fn forwarded_results() -> Vec<Vec<u8>> {
     let replies =
         Replies { bytes: "+OK\r\n".into(), ends: vec![5], end: End::Blocked { timeout_ms: 2 }, ..Replies::default() };
     let too_large = RequestError::TooLarge { bytes: 5, bytes_max: 4 };
-    let vote = Vote { serial: 3, compares_hold: true, vetoes: vec![(Branch::Failure, too_large)] };
+    let vote = Vote { serial: 3, compares_hold: true, vetoes: vec![(Branch::Failure, too_large)], results: None };
     let results = [
         DurableResult::Replies(replies),
         DurableResult::Versions(vec![2]),

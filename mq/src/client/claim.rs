@@ -33,6 +33,8 @@ pub(super) struct Senders {
 struct Progress {
     /// The stream yields no further record of the partition.
     is_revoked: bool,
+    /// The stream has begun again under another claim, so no transaction may consume a record of this one.
+    is_replaced: bool,
     /// The number of [`Receipt`]s.
     held: usize,
     /// The offset after the last record that the stream has yielded.
@@ -55,20 +57,37 @@ impl Checkpoint {
         if progress.committed_end > first_offset { Some(first_offset) } else { progress.stored }
     }
 
-    /// Records the committed offset that a transaction has set or found, instead of the `expected` one.
-    ///
-    /// Returns false if the consumer's records no longer count, because it has lost the partition or the offset was moved
-    /// back. In that case the stream continues at the new offset.
-    pub fn observe(&self, expected: Option<i64>, found: Option<i64>) -> bool {
+    /// Whether the stream has begun again since it yielded the record.
+    pub fn is_replaced(&self) -> bool {
+        self.0.progress.lock().is_replaced
+    }
+
+    /// The committed offset as the consumer has last read or set it.
+    pub fn stored(&self) -> Option<i64> {
+        self.0.progress.lock().stored
+    }
+
+    /// Records that the committed offset has advanced.
+    pub fn advance(&self, offset: i64) {
         let mut progress = self.0.progress.lock();
-        if found < expected {
+        progress.committed_end = progress.committed_end.max(offset);
+        progress.stored = Some(progress.committed_end);
+    }
+
+    /// Makes the stream continue at this committed offset. The records that it has yielded no longer count.
+    pub fn restart_at(&self, stored: Option<i64>) {
+        let mut progress = self.0.progress.lock();
+        if !std::mem::replace(&mut progress.is_replaced, true) {
             progress.is_revoked = true;
-            _ = self.0.assignment.resets.send((Arc::clone(&self.0), found));
-        } else if let Some(offset) = found {
-            progress.committed_end = progress.committed_end.max(offset);
-            progress.stored = Some(progress.committed_end);
+            progress.stored = stored;
+            _ = self.0.assignment.resets.send((Arc::clone(&self.0), stored));
         }
-        !progress.is_revoked
+    }
+}
+
+impl PartialEq for Checkpoint {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 }
 

@@ -45,6 +45,8 @@ pub(super) struct Guards {
 #[derive(Debug)]
 struct Consumed {
     checkpoint: Checkpoint,
+    /// Set if other records come from another run of the stream over the partition.
+    other_run: Option<Checkpoint>,
     first_offset: i64,
     /// The offset after the last record.
     next_offset: i64,
@@ -85,8 +87,9 @@ impl Guards {
             topic: record.topic().to_owned(),
             partition: record.partition(),
         };
-        let new = Consumed { checkpoint: record.into(), first_offset, next_offset };
+        let new = Consumed { checkpoint: record.into(), other_run: None, first_offset, next_offset };
         let all = self.consumed.entry((of, record.topic_id())).or_insert(new);
+        all.other_run = Some(record.into()).filter(|run| *run != all.checkpoint).or(all.other_run.take());
         all.first_offset = all.first_offset.min(first_offset);
         all.next_offset = all.next_offset.max(next_offset);
     }
@@ -98,6 +101,20 @@ impl Guards {
     /// Whether a guard certainly fails once the transaction has committed, so that it is safe to send again.
     pub(super) fn prevent_repeats(&self) -> bool {
         self.idempotency_key.is_some() || !self.consumed.is_empty()
+    }
+
+    /// Fails if a record was read before a reset that its consumer has noticed. No compare could tell, because the replay
+    /// passes the same offsets again.
+    pub(super) fn check_records(&self) -> Result<(), FailedGuard> {
+        for ((of, _), Consumed { checkpoint, other_run, .. }) in &self.consumed {
+            if checkpoint.is_replaced() || other_run.is_some() {
+                // The caller drops the newer records too, so they must come again.
+                other_run.iter().chain([checkpoint]).for_each(|run| run.restart_at(run.stored()));
+                let next_offset = other_run.as_ref().unwrap_or(checkpoint).stored().unwrap_or(-1);
+                return Err(FailedGuard::Consume { topic: of.topic.clone(), partition: of.partition, next_offset });
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn add_to(&self, transaction: &mut Transaction) -> ExpectedOffsets {
@@ -125,7 +142,7 @@ impl Guards {
     /// Tells the consumers that the transaction has moved their offsets.
     pub(super) fn on_commit(&self) {
         for consumed in self.consumed.values() {
-            consumed.checkpoint.observe(None, Some(consumed.next_offset));
+            consumed.checkpoint.advance(consumed.next_offset);
         }
     }
 
@@ -139,7 +156,13 @@ impl Guards {
             if found == expected {
                 continue;
             }
-            if consumed.checkpoint.observe(expected, found) && next_offset <= consumed.first_offset {
+            let was_reset = found < expected;
+            if was_reset {
+                consumed.checkpoint.restart_at(found);
+            } else {
+                consumed.checkpoint.advance(next_offset);
+            }
+            if !was_reset && next_offset <= consumed.first_offset {
                 is_outdated = true;
             } else {
                 lost.get_or_insert(FailedGuard::Consume {

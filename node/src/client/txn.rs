@@ -243,6 +243,7 @@ impl Txn {
         if let Some(op) = plain {
             transaction.set_plain(op);
         }
+        self.guards.check_records().map_err(|guard| Error::new(ErrorKind::Conflict, guard))?;
         let expected = self.guards.add_to(&mut transaction);
         for add_write in &self.writes {
             add_write(&mut transaction);

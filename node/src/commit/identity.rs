@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use triune_listener::login::random;
-use triune_mq::internal::{Publish, Step, Txn};
+use triune_mq::internal::{CommitOffset, Publish, Step, Txn};
 use triune_txn::global::{Branch, CursorTxn, Transaction};
 use triune_txn::source::TxnId;
 
@@ -15,26 +15,27 @@ pub(super) fn fingerprint<'a>(user: &[u8], commands: impl Iterator<Item = &'a (u
     let mut hasher = Hasher::new(user);
     for (db, args) in commands {
         hasher.add(&[&[*db][..], &(args.len() as u64).to_le_bytes()].concat());
-        args.iter().for_each(|arg| hasher.add(arg));
+        if let Some((name, rest)) = args.split_first() {
+            hasher.add(&name.to_ascii_uppercase());
+            rest.iter().for_each(|arg| hasher.add(arg));
+        }
     }
     hasher.finish() as u64
 }
 
 /// Gives each record of the transaction an identity, unless it has one.
 ///
-/// With an id of the request, a second run gives the same identities. Otherwise they are random.
-pub(super) fn identify_records(transaction: &mut Transaction) {
+/// A second run gives the same identities if the transaction has an id, or is guarded by an offset that it commits.
+/// Otherwise they are random. `topic_id` is that of [`guarded_commit`], because a recreated topic repeats its offsets.
+pub(super) fn identify_records(transaction: &mut Transaction, topic_id: Option<[u8; 16]>) {
     let Some(queue) = transaction.get::<Txn>() else { return };
     let records = || queue.success.iter().chain(&queue.failure).filter_map(Step::as_publish);
     if records().all(has_identity) {
         return;
     }
-    // Of all cursors, only ids expire.
-    let cursors = transaction.get::<CursorTxn>().map_or(&[][..], |cursors| cursors.branch(Branch::Success));
-    let first = match cursors.iter().find(|step| step.ttl_ms.is_some()) {
-        Some(id) => {
-            // An id that has expired may be used again, for other records.
-            let mut hasher = Hasher::new(id.name.as_bytes());
+    let first = match hash_of_guard(transaction, topic_id) {
+        Some(mut hasher) => {
+            // An id that has expired may be used again for other records.
             for Publish { topic, key, value, .. } in records() {
                 hasher.add(topic.as_bytes());
                 hasher.add(key.as_deref().unwrap_or_default());
@@ -51,6 +52,28 @@ pub(super) fn identify_records(transaction: &mut Transaction) {
             set_identity(record, uuid(first ^ index).into());
         }
     }
+}
+
+/// Hashes what keeps the transaction from running twice, if it has such a guard.
+fn hash_of_guard(transaction: &Transaction, topic_id: Option<[u8; 16]>) -> Option<Hasher> {
+    let cursors = transaction.get::<CursorTxn>().map_or(&[][..], |cursors| cursors.branch(Branch::Success));
+    // Of all cursors, only ids expire.
+    if let Some(id) = cursors.iter().find(|step| step.ttl_ms.is_some()) {
+        return Some(Hasher::new(id.name.as_bytes()));
+    }
+    let commit = guarded_commit(transaction)?;
+    let mut hasher = Hasher::new(&topic_id?);
+    hasher.add(commit.consumer_group.as_bytes());
+    hasher.add(&commit.partition.to_le_bytes());
+    hasher.add(&commit.offset.to_le_bytes());
+    Some(hasher)
+}
+
+/// Returns the first offset that the transaction commits, if it compares offsets and appends records.
+pub(super) fn guarded_commit(transaction: &Transaction) -> Option<&CommitOffset> {
+    let Txn { compares, success, .. } = transaction.get()?;
+    let is_wanted = !compares.is_empty() && success.iter().any(|step| step.as_publish().is_some());
+    success.iter().find_map(Step::as_commit).filter(|_| is_wanted)
 }
 
 /// Adds the header, unless the record has it.

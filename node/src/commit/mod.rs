@@ -32,6 +32,7 @@ use triune_listener::requests::TraceContext;
 use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, RequestError};
 use triune_member::store::PlainRejection;
+use triune_mq::internal::store::requests;
 use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction, UsedId};
 use triune_txn::source::Sources;
 
@@ -165,6 +166,12 @@ impl Commits {
         self.commit(transaction, options, &mut attempt).await
     }
 
+    /// Looks up a topic in this member's replica.
+    async fn topic_id(&self, name: Option<String>) -> Option<[u8; 16]> {
+        let found = requests::describe_topics(vec![name?]).local().send(&self.member_client).await.ok()?;
+        found.into_iter().flatten().next().map(|topic| topic.id)
+    }
+
     /// Returns once every client can see the whole transaction.
     async fn commit(
         &self,
@@ -172,7 +179,8 @@ impl Commits {
         options: Options,
         attempt: &mut Attempt<'_>,
     ) -> Result<Committed, Error> {
-        identity::identify_records(&mut transaction);
+        let consumed_topic = identity::guarded_commit(&transaction).map(|commit| commit.topic.clone());
+        identity::identify_records(&mut transaction, self.topic_id(consumed_topic).await);
         attempt.outcome = Outcome::Unknown;
         let result = transaction.commit_with(&self.member_client, options).await;
         attempt.outcome = match &result {

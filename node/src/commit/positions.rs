@@ -81,8 +81,10 @@ impl Positions {
         let mut is_done = false;
         let mut has_moved = false;
         for ((position, cursor), offset) in self.0.iter_mut().zip(cursors).zip(offsets) {
-            // A missing cursor follows the offset.
-            if cursor != 0 && cursor.cast_signed() != offset {
+            // A missing cursor follows the offset, unless the group has passed the record.
+            let agree =
+                if cursor == 0 { offset <= position.at_most.cast_signed() } else { offset == cursor.cast_signed() };
+            if !agree {
                 return Finding::Disagreement(position.describe(cursor, offset));
             }
             is_done |= cursor > position.at_most;
@@ -100,8 +102,9 @@ impl Position {
         let offset = if offset < 0 { "missing".into() } else { offset.to_string() };
         format!(
             "REJECTED the cursor {name:?} and the offset of the group {consumer_group:?} in {topic}/{partition} disagree: \
-             {cursor} and {offset}. After a reset, or if the topic was recreated, delete the cursor with TXN.FORGET. To \
-             continue at the cursor, set the offset with MQ.COMMIT"
+             {cursor} and {offset}. To continue at the offset, as after a reset or for a recreated topic, stop the \
+             consumer, delete the cursor with TXN.FORGET, and start it again. To continue at the cursor, set the offset \
+             with MQ.COMMIT"
         )
     }
 }

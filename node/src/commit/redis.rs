@@ -198,7 +198,10 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
         } else if args.take("HEADER") {
             record.headers.push((args.text("header name")?.into(), Some(args.bytes("header value")?)));
         } else if args.take("ID") {
-            id = Some(args.bytes("id")?);
+            let given = id.insert(args.bytes("id")?);
+            if given.is_empty() {
+                return Err("the id is empty".into());
+            }
         } else if args.take("NOKEY") {
             clear(&mut record.key)?;
         } else if args.take("NOVALUE") {

@@ -54,7 +54,7 @@ fn each_key_goes_to_its_store_and_may_contain_slashes() {
     let txn = then([put(".triune/mq/t//"), leased, put("row"), put(".triune/mq/t/3/a/b")].map(Request::Put));
     let ops = ops(txn, &[(7, 60_000)].into());
     let (Some(kv::Op::Txn(kv)), Some(cache::Op::Txn(cache)), Some(mq::Op::Txn(queue))) =
-        (ops[0].get(), ops[2].get(), ops[1].get())
+        (ops[1].get(), ops[0].get(), ops[2].get())
     else {
         panic!("{ops:?}")
     };
@@ -71,7 +71,7 @@ fn a_revision_compared_with_zero_tests_existence() {
     for (result, test) in [(CompareResult::Equal, Test::Missing), (CompareResult::Greater, Test::Exists)] {
         let txn = when(".triune/cache/0/k", CompareTarget::Create, result, CompareOperand::CreateRevision(0));
         let ops = ops(txn, &TtlsMs::new());
-        let Some(cache::Op::Txn(cache)) = ops[1].get() else { panic!("{ops:?}") };
+        let Some(cache::Op::Txn(cache)) = ops[0].get() else { panic!("{ops:?}") };
         assert_eq!(cache.compares, [cache_txn::Compare::new(0, "k".into(), test, Bytes::new())]);
     }
 }
@@ -208,6 +208,7 @@ fn a_malformed_command_is_rejected_with_its_name() {
         "MQ.COMMIT g t 0 1 IF any",
         "MQ.COMMIT g t 0 1 0",
         "MQ.OFFSET g t x",
+        "MQ.PRODUCE t k v ID ",
         "TXN.ONCE id 0",
         "TXN.ADVANCE c 5 4",
         "TXN.ADVANCE c -1 4",
@@ -222,4 +223,20 @@ fn too_much_work_has_the_error_code_of_a_limit() {
     let rejection = cache::rejection(cache_txn::TxnError::TooMuchWork);
     let expected = CommitError::Rejected(format!("LIMIT {rejection}"));
     assert_eq!(CommitError::from(Error::Rejected(rejection)), expected);
+}
+
+#[test]
+fn a_guarded_transaction_gives_its_records_the_same_identities_in_each_run() {
+    let in_topic = |guard, topic_id| {
+        let mut transaction = translated(&[guard, "MQ.PRODUCE t k v", "MQ.PRODUCE t k v"]).unwrap();
+        identity::identify_records(&mut transaction, Some([topic_id; 16]));
+        let steps = &transaction.get::<triune_mq::internal::Txn>().unwrap().success;
+        Vec::from_iter(steps.iter().filter_map(|step| step.as_publish()?.headers[0].1.clone()))
+    };
+    let identities = |guard| in_topic(guard, 1);
+    assert_ne!(identities("MQ.COMMIT g in 0 5 IF 4"), in_topic("MQ.COMMIT g in 0 5 IF 4", 2), "the topic is recreated");
+    let guards = ["TXN.ONCE a 9", "TXN.ONCE b 9", "MQ.COMMIT g in 0 5 IF 4", "MQ.COMMIT g in 0 6 IF 5"];
+    assert_eq!(guards.map(identities), guards.map(identities));
+    let all = guards.into_iter().chain(["KV.DEL k"; 2]).flat_map(identities);
+    assert_eq!(std::collections::BTreeSet::from_iter(all).len(), 12);
 }

@@ -31,4 +31,5 @@ pub(crate) fn for_console(config: &Resolved) -> Configuration {
 }
 
 /// The defaults that follow from another shared setting, whose difference is reported in their place.
-const DERIVED: [&str; 4] = ["mq.bucket_delete_delay", "tls.peer_ca", "tls.peer_cert", "tls.peer_key"];
+const DERIVED: [&str; 5] =
+    ["source.retention", "mq.bucket_delete_delay", "tls.peer_ca", "tls.peer_cert", "tls.peer_key"];

@@ -97,4 +97,5 @@ fn shell_path(path: &str) -> String {
 }
 
 /// One transaction that writes to all three stores, as a format for `printf`.
-const EXAMPLE_TXN: &str = r"MULTI\nTXN.ONCE hello 60\nKV.PUT hello txn\nSET hello txn\nMQ.PRODUCE hello key txn\nEXEC\n";
+const EXAMPLE_TXN: &str =
+    r"MULTI\nTXN.ONCE hello 60\nKV.PUT hello txn\nSET hello txn\nMQ.PRODUCE hello key txn\nEXEC\n";

@@ -69,7 +69,7 @@ fn run_printed_commands(flags: &str) {
         String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
     };
     let outputs: Vec<_> = dev.lines.iter().map(|line| run(line)).collect();
-    assert_eq!(outputs, ["OK", "OK", "world", "OK QUEUED QUEUED QUEUED 3 OK 0 1"]);
+    assert_eq!(outputs, ["OK", "OK", "world", "OK QUEUED QUEUED QUEUED QUEUED OK 3 OK 0 1"]);
 
     assert_eq!(run(&dev.lines[0].replace("put hello world", "get hello")), "hello txn");
     assert_eq!(run(&dev.lines[1].replace("set hello world", "get hello")), "txn");

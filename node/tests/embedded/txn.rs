@@ -185,12 +185,16 @@ async fn a_reset_makes_a_running_consumer_replay() {
     let stale = consumer.next().await.unwrap().unwrap();
     assert!(matches!(failed_guard(process(&stale)).await, FailedGuard::Consume { next_offset: 0, .. }));
 
+    // A batch with records from before and after the reset would commit over the replay.
+    let first = consumer.next().await.unwrap().unwrap();
+    assert!(matches!(failed_guard(process(&stale).consume(&first)).await, FailedGuard::Consume { next_offset: 0, .. }));
+
     for offset in 0..3 {
         let record = consumer.next().await.unwrap().unwrap();
         assert_eq!((record.offset(), process(&record).commit().await.unwrap()), (offset, Outcome::Committed));
     }
     assert_eq!(stock.read(()).await.unwrap(), UNITS - 5);
-    drop((stale, consumer));
+    drop((stale, first, consumer));
     cluster.stop().await;
 }
 

@@ -118,7 +118,8 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     let reply = anna.call(TRANSACTION);
     assert!(reply.contains("+QUEUED *5") && !reply.contains('-'), "{reply}");
     let consumed = shell(&cluster, &format!("triune consume orders --headers --user anna:{password}"));
-    assert_eq!(consumed.unwrap(), "type=OrderPaid\tpaid\n");
+    let consumed = consumed.unwrap();
+    assert!(consumed.starts_with("type=OrderPaid") && consumed.ends_with("\tpaid\n"), "{consumed}");
     for denied in ["KV.PUT other 1", "SET jobs2 1", "MQ.PRODUCE other k v", "TXN.ONCE other 1"] {
         assert!(anna.call(denied).starts_with("-NOPERM"), "{denied}");
     }

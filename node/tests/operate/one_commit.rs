@@ -51,6 +51,8 @@ fn a_cursor_of_a_deleted_topic_does_not_skip_the_new_topics_records() {
     assert!(error.starts_with('-') && error.contains("TXN.FORGET"), "{error}");
     assert_eq!(redis.call("TXN.FORGET billing/orders/0"), ":1");
     assert_eq!(exec(&mut redis, &bill(0, 1)), "*2 +OK +OK");
+    assert_eq!(redis.call("TXN.FORGET billing/orders/0"), ":1");
+    assert!(exec(&mut redis, &bill(0, 1)).contains("disagree"), "the group has passed the record");
 }
 
 #[test]
@@ -93,7 +95,7 @@ fn a_consumer_transforms_and_writes_exactly_once() {
 fn guards_watches_and_blocked_workers_work_in_a_transaction_across_stores() {
     let (_cluster, addr) = one_member(&[]);
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
-    assert_eq!(redis.call("TXN.ONCE id 60;TXN.ONCE id 60;TXN.FORGET id;TXN.ONCE id 60"), "+OK $-1 :1 +OK");
+    assert_eq!(redis.call("TXN.ONCE id 60;TXN.ONCE id 60;TXN.FORGET id;TXN.ONCE id 60"), "+OK +OK :1 +OK");
     redis.call("WATCH k");
     other.call("SET k theirs");
     assert_eq!(exec(&mut redis, "SET k ours;KV.PUT row v"), "*-1");
@@ -104,8 +106,8 @@ fn guards_watches_and_blocked_workers_work_in_a_transaction_across_stores() {
     other.send("BRPOP jobs 0\r\n");
     redis.await_blocked(1);
     redis.call("HELLO 3");
-    let replies = exec(&mut redis, "LPUSH jobs ship;LPUSH k x;HGETALL none;DEL k;GET k;PUBLISH news x;KV.GET row");
-    assert_eq!(replies, "*7 :1 -WRONGTYPE Operation against a key holding the wrong kind of value %0 :1 _ :0 _");
+    let replies = exec(&mut redis, "LPUSH jobs ship;HGETALL none;DEL k;GET k;PUBLISH news x;KV.GET row");
+    assert_eq!(replies, "*6 :1 %0 :1 _ :0 _");
     assert_eq!(other.reply(), "*2 $4 jobs $4 ship");
 }
 
@@ -210,9 +212,15 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
     redis.await_blocked(1);
     let body = "TXN.ONCE id 60;MSET b 5 c 6;INCR c;MGET c none b;LPUSH a job;\
                 MQ.PRODUCE t k v PARTITION 0;MQ.PRODUCE t k v PARTITION 1;MQ.PRODUCE t k v PARTITION 2";
-    assert_eq!(exec(&mut redis, body), "*8 +OK +OK :7 *3 $1 7 $-1 $1 5 :1 *2 :0 :0 *2 :1 :0 *2 :2 :0");
+    let first = "*8 +OK +OK :7 *3 $1 7 $-1 $1 5 :1 *2 :0 :0 *2 :1 :0 *2 :2 :0";
+    // A step that fails in any group leaves the id unspent.
+    for key in ["b", "c"] {
+        let reply = exec(&mut redis, &format!("{body};LPUSH {key} job"));
+        assert!(reply.starts_with(&format!("{ABORTED}REJECTED LPUSH \"{key}\" failed: WRONGTYPE")), "{reply}");
+    }
+    assert_eq!(exec(&mut redis, body), first);
     assert_eq!(other.reply(), "*2 $1 a $3 job");
-    assert_eq!(exec(&mut redis, body), "*-1");
+    assert_eq!(exec(&mut redis, body), first);
     assert_eq!(other.call("EXISTS a"), ":0");
     assert_eq!(records(&cluster, "t").len(), 1);
 }
@@ -231,7 +239,8 @@ fn scripts_commit_with_the_other_stores_in_any_group() {
             format!("TXN.ONCE {key} 60;SET {{{key}}}n 4;EVAL {count} 1 {key};KV.DEL row;SELECT 0;SET {key} 1;SELECT 8");
         assert_eq!(exec(&mut redis, &body), "*7 +OK +OK :5 :0 +OK +OK +OK");
         assert_eq!(subscriber.reply(), format!("*3 $7 message $4 news $1 {key}"));
-        assert_eq!(exec(&mut redis, &body.replace("n 4", "n 9")), "*-1");
+        assert_eq!(exec(&mut redis, &body), "*7 +OK +OK :5 :0 +OK +OK +OK");
+        assert!(exec(&mut redis, &body.replace("n 4", "n 9")).ends_with("or for other commands"));
 
         let reply = exec(&mut redis, &format!("KV.PUT row v;INCR {{{key}}}n;EVAL \"while true do end\" 1 {key}"));
         assert!(reply.starts_with(ABORTED) && reply.ends_with("may run for 1 s"), "{reply}");
@@ -275,8 +284,9 @@ fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
         let call = |request: &str| Redis::open(addr).map(|mut redis| redis.call(request));
         let order =
             format!("TXN.EXEC 3 TXN.ONCE id{member} 600 2 INCR a 2 INCR b 2 INCR c 3 KV.PUT row v 4 MQ.PRODUCE t k v");
-        // An election can reject an attempt or hide its result. The guard makes it safe to retry.
-        until("the guard fails", || call(&order).filter(|reply| reply == "*-1"));
+        // An election can reject an attempt or hide its result. The id makes it safe to retry.
+        let commit = || until("the order commits", || call(&order).filter(|reply| reply.starts_with("*6")));
+        assert_eq!(commit(), commit());
         let read = until("the keys are read", || call("TXN.EXEC 4 MGET a b c").filter(|reply| reply.starts_with('*')));
         assert_eq!(read, format!("*1 *3{}", format!(" $1 {}", member + 1).repeat(3)));
     }

@@ -292,7 +292,8 @@ fn a_transaction_reaches_all_stores(members: &Members, round: &str) {
     };
     let replies = redis.call(&order("paid"));
     assert!(replies.contains("+QUEUED *5 +OK +OK +OK :"), "{replies}");
-    assert!(redis.call(&order("again")).ends_with("+QUEUED *-1"));
+    assert_eq!(redis.call(&order("paid")), replies);
+    assert!(redis.call(&order("again")).ends_with("or for other commands"));
     assert_eq!(members.at_follower().call("GET {a}order;GET {b}order;KV.GET order"), "$4 paid $4 paid $4 paid");
 }
 

@@ -78,7 +78,7 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
     let mut redis = Redis::connect(&addr);
     command(&cluster, "topic create orders --partitions 1", "").unwrap();
     assert_eq!(redis.call("MSET order:1 old kept old page old"), "+OK");
-    // The source is locked out until all three wait, so they are read as one batch.
+    // The source is locked out until all four wait, so they are read as one batch.
     let blocked = "REVOKE USAGE ON SCHEMA triune FROM reader";
     postgres.sql(&format!(
         "CREATE TABLE orders (id int PRIMARY KEY);
@@ -89,15 +89,17 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
         SELECT triune.redis(0, 'RPUSH', 'list', 'bad'), triune.redis(0, 'DEL', 'kept'), triune.invalidate(0, 'page');
         SELECT triune.publish('orders', 'k', 'v', partition => 7);
         COMMIT;
-        SELECT triune.redis(0, 'RPUSH', 'list', 'after'), triune.put('k', '2'), triune.redis(0, 'INCR', 'list');
+        SELECT triune.redis(0, 'RPUSH', 'list', 'after'), triune.put('k', '2');
+        SELECT triune.put('k', '3'), triune.redis(0, 'INCR', 'list');
         SELECT triune.allow('reader', 'source')"
     ));
     let replies = redis.call(&format!("{WAIT};LRANGE list 0 -1;KV.GET k;MGET order:1 kept page"));
     assert_eq!(replies, "+OK *2 $6 before $5 after $1 2 *3 $-1 $3 old $-1");
-    let rejected = postgres.sql("SELECT count(*), count(DISTINCT txn), min(reason) FROM triune.rejected");
-    assert!(rejected.starts_with("6|2|") && rejected.contains("partition"), "{rejected}");
-    let failed = postgres.sql("SELECT encode(args[1], 'escape') FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%'");
-    assert_eq!(failed, "INCR");
+    let rejected = postgres.sql("SELECT count(*), count(DISTINCT txn), string_agg(reason, ' ') FROM triune.rejected");
+    assert!(rejected.starts_with("7|2|") && rejected.contains("partition"), "{rejected}");
+    let failed = postgres
+        .sql("SELECT encode(args[1], 'escape') FROM triune.rejected WHERE reason LIKE '%WRONGTYPE%' ORDER BY n");
+    assert_eq!(failed, "KV.PUT\nINCR");
     postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
     let listed = list(&cluster, 0);
     assert!(listed.starts_with("shop running 2 0 0.0s 2 shop has rejected transactions."), "{listed}");
@@ -105,7 +107,7 @@ fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() 
     for series in [
         r#"triune_source_state{source="shop",state="running"} 1"#,
         r#"triune_source_applied_total{source="shop"} 2"#,
-        r#"triune_source_rejected_total{source="shop"} 1"#,
+        r#"triune_source_rejected_total{source="shop"} 2"#,
         r#"triune_source_backlog{source="shop"} 0"#,
         r#"triune_source_oldest_seconds{source="shop"} 0"#,
         r#"triune_source_rejections{source="shop"} 2"#,

@@ -280,7 +280,9 @@ impl Cursors {
         let Some((id, cursor)) = once.ids.iter().find_map(|id| Some((id, self.live(id, now_ms)?))) else {
             return Ok(());
         };
-        if cursor.fingerprint.is_some_and(|fingerprint| fingerprint != once.fingerprint) {
+        // An id of cluster version 34 has no fingerprint. Unlike other cursors, it expires and is not evictable.
+        let may_be_id = cursor.deadline_ms.is_some() && !cursor.is_evictable;
+        if !cursor.fingerprint.map_or(may_be_id, |fingerprint| fingerprint == once.fingerprint) {
             return Err(RequestError::own(UsedId::OtherRequest));
         }
         let reply = self.replies.get(id).and_then(|encoded| KeptReply::decode(encoded).ok());

@@ -106,7 +106,7 @@ mod tests {
     fn rows(txn: i64, count: i64, bytes: usize) -> Vec<Row> {
         let call = || Call { db: 0, args: vec![vec![0_u8; bytes].into()], invalidates: false };
         let seq = txn.cast_unsigned() * 10;
-        (1..=count).map(|n| Row { end: PartEnd { txn, n, is_last: n == count }, seq, call: call(n) }).collect()
+        (1..=count).map(|n| Row { end: PartEnd { txn, n, is_last: n == count }, seq, call: call() }).collect()
     }
 
     /// Shows each part as its transaction and last row. A full stop marks the end of a transaction.

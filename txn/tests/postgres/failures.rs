@@ -49,10 +49,11 @@ async fn calls_are_invisible_while_their_commit_waits_for_a_standby() {
 async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
     let server = migrated(&["synchronous_commit = local"]);
     server.sql(&call("a"));
-    server.wait_for_standbys();
     let mut outbox = outbox(&server.url());
+    let mut next = read(&mut outbox).await;
+    server.wait_for_standbys();
     for batch in 1..=2 {
-        let page = read(&mut outbox).await;
+        let page = next;
         let mut settler = super::outbox(&server.url());
         let settling =
             tokio::spawn(async move { settler.settle(&page.position, &position(batch), &applied(&page)).await });
@@ -61,7 +62,23 @@ async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
         assert!(matches!(settling.await.unwrap(), Err(Error::Unavailable(_))));
         // It failed, and no standby has it, but it is committed here.
         server.wait_until(&format!("SELECT batch = {batch} FROM triune.state"));
-        assert_eq!(read(&mut outbox).await.transactions, []);
+        next = read(&mut outbox).await;
+        assert_eq!(next.transactions, []);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_page_is_not_returned_unless_the_standby_acknowledges_its_read() {
+    let server = migrated(&["synchronous_commit = local", "client_min_messages = error"]);
+    server.sql(&call("a"));
+    read(&mut outbox(&server.url())).await;
+    server.wait_for_standbys();
+    for end in [END_THE_WAIT.to_owned(), END_THE_WAIT.replace("pg_terminate_backend", "pg_cancel_backend")] {
+        let mut reader = outbox(&server.url());
+        let reading = tokio::spawn(async move { reader.read(1, 1).await });
+        server.wait_until(WAITS_FOR_STANDBY);
+        server.sql(&end);
+        assert!(matches!(reading.await.unwrap(), Err(Error::Unavailable(_))), "{end}");
     }
 }
 

@@ -145,7 +145,7 @@ pub struct Stats {
     pub expired: u64,
     /// Keys removed to make space.
     pub evicted: u64,
-    /// The memory of the marks of invalidated keys, or their limit during an overflow.
+    /// The memory of the marks of invalidated keys.
     pub mark_bytes: u64,
     /// Indexed by database number.
     pub databases: [DatabaseStats; DATABASES as usize],

@@ -1,8 +1,9 @@
 //! Speculative execution: commands run on a keyspace, and all that they have done is then undone.
 //!
 //! The databases change only through the log. A script must still see its own writes before they are logged, so
-//! it runs speculatively on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else
-//! that a command would change, or would report its changes to.
+//! it runs speculatively on the leader's replica. Every replica rehearses an atomic transaction in the same way.
+//! `undo.rs` restores the keys. This file sets aside everything else that a command would change, or would report its
+//! changes to.
 //!
 //! 1. A command has the same reply, and the same effect on keys and values, as in a log entry.
 //! 2. After the speculation, the keyspace equals one that has had none. Only `TOUCH` still counts as an access to its

@@ -7,7 +7,7 @@ use triune_storage::MemStore;
 use triune_txn::global::{Branch, Vote, Voter as _};
 
 use super::*;
-use crate::store::txn::{self, Compare, Test, Txn};
+use crate::store::txn::{self, Compare, Prepare, Test, Txn};
 
 fn batch(commands: String) -> Batch {
     Batch { db: 8, commands: commands.into(), ..Batch::default() }

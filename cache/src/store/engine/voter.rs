@@ -4,8 +4,9 @@
 //! compares hold, and vetoes each branch that could not run here. After that the group must be able to commit any
 //! branch that it has not vetoed.
 //!
-//! `CacheStore` calls `check_txn`, fills in a [`Ballot`] and calls `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
-//! from the coordinator. If it is late, the group's leader looks up the outcome and logs it, which is called recovery.
+//! `CacheStore` calls `check_txn`, fills in a [`Ballot`] and calls `vote` for a prepare, and `finish_prepared` for a
+//! commit or an abort. Those come from the coordinator. If it is late, the group's leader looks up the outcome and logs
+//! it, which is called recovery.
 
 use bytes::Bytes;
 use triune_member::api::RequestError;

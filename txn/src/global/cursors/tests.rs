@@ -119,7 +119,10 @@ fn rejection_of(cursors: &Cursors, request: &CursorTxn) -> Option<UsedId> {
 #[test]
 fn only_the_same_request_gets_the_kept_reply_also_after_a_load() {
     let mut running = Cursors { bytes_max: u64::MAX, ..Cursors::default() };
-    assert_eq!([request("a", 1), once("old", 100)].map(|txn| apply(&mut running, 0, txn)), [Some(true); 2]);
+    assert_eq!(
+        [request("a", 1), once("old", 100), evictable(7)].map(|txn| apply(&mut running, 0, txn)),
+        [Some(true); 3]
+    );
     let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
     let mut batch = StoreBatch::default();
     running.take_rows(Index(1), &mut batch);
@@ -130,6 +133,7 @@ fn only_the_same_request_gets_the_kept_reply_also_after_a_load() {
         assert!(matches!(rejection_of(cursors, &request("a", 1)), Some(UsedId::Repeat(_))));
         assert_eq!(rejection_of(cursors, &request("a", 2)), Some(UsedId::OtherRequest));
         assert_eq!(rejection_of(cursors, &request("old", 1)), Some(UsedId::ReplyDropped));
+        assert_eq!(rejection_of(cursors, &request("0007", 1)), Some(UsedId::OtherRequest));
         assert_eq!(rejection_of(cursors, &request("b", 1)), None);
     }
 }

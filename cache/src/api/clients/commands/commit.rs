@@ -61,7 +61,16 @@ impl Clients {
         let request_bytes = commands.iter().flat_map(|(_, args)| args).map(Bytes::len).sum();
         self.router.settings.request_limit.check(request_bytes)?;
         conn.pending.group = FIRST_GROUP;
-        self.require_leader(conn)?;
+        if let Err(stop) = self.require_leader(conn) {
+            // An error would say that nothing has changed, but this may be the retry of a transaction that has committed.
+            let has_id =
+                commands.iter().filter_map(|(_, args)| args.first()).any(|name| name.eq_ignore_ascii_case(b"txn.once"));
+            if has_id && matches!(stop, Stop::Error(_)) {
+                self.close_in_doubt(conn);
+                return Err(Stop::Wait);
+            }
+            return Err(stop);
+        }
 
         // Client-side caching must know the keys that are read before the request is sent, or it could miss a change.
         if conn.tracker.is_some() {

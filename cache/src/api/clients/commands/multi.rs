@@ -4,9 +4,9 @@
 //! arrived. `pending.has_run()` is true once a part has its reply, and `pending.in_doubt` if an earlier attempt may have
 //! run.
 //!
-//! If the keys of a transaction belong to one group, its data commands run there as one batch. Otherwise, or if it is
-//! a `TXN.EXEC` or has a command of another store, they go to the application: see `commit.rs`. `PUBLISH` follows once they have succeeded.
-//! Connection commands run last, while the replies are put in order.
+//! If the keys of a transaction belong to one group, its data commands run there as one batch. Otherwise, or if it is a
+//! `TXN.EXEC` or has a command of another store, they go to the application: see `commit.rs`. `PUBLISH` follows once
+//! they have succeeded. Connection commands run last, while the replies are put in order.
 //!
 //! Pipelined transactions usually do not come here: see `transactions.rs`.
 

@@ -144,7 +144,7 @@ fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_group_of_each
     sim.assign(15495..=15495, 1);
     sim.until(|sim| sim.layout().map.group_of(15495).0 == 1 && sim.is_settled());
     assert_eq!(sim.call(conn, "GET a;MULTI;DEL c;EXEC"), "*1 +DEL");
-    assert_eq!(sim.commits.pop().unwrap().watches[0].group, 2, "the new group sees that the version is not its own");
+    assert_eq!(sim.commits.pop().unwrap().watches[1].group, 2, "the new group sees that the version is not its own");
 }
 
 #[test]

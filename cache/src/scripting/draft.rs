@@ -294,7 +294,7 @@ impl Draft {
         let reply_start = out.buffer.len();
         let work_reserve = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
         keyspace.work_reserve.set(work_reserve);
-        if keyspace.has_marks_for(call.command, call.args) {
+        if keyspace.has_marks_for(call.command.name, call.args) {
             keyspace.execute(call, out);
         } else {
             out.error(Error::MARKS_FULL);

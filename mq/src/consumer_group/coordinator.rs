@@ -272,8 +272,8 @@ impl Coordinator {
     }
 
     /// Returns a committed offset. A negative one, which Kafka's clients may commit, counts as none.
-    pub(crate) fn committed_offset(&self, of: &crate::GroupPartition) -> Option<i64> {
-        let committed = self.groups.get(&of.consumer_group)?.offsets.get(&of.topic, of.partition)?;
+    pub(crate) fn committed_offset(&self, id: &str, topic: &str, partition: i32) -> Option<i64> {
+        let committed = self.groups.get(id)?.offsets.get(topic, partition)?;
         Some(committed.offset).filter(|offset| *offset >= 0)
     }
 

@@ -22,7 +22,6 @@ use bytes::Bytes;
 
 use super::Keyspace;
 use super::side_table::SideTable;
-use crate::model::command::Command;
 use crate::model::databases::DATABASES;
 use crate::model::hash::Hasher;
 use crate::model::timed_map::Timed;
@@ -157,10 +156,10 @@ impl Keyspace {
         keys == 0 || (keys <= SMALL_REQUEST_KEYS && used < bytes_max)
     }
 
-    /// Like [`Self::has_room_for_marks`], for any command with its arguments.
+    /// Like [`Self::has_room_for_marks`], for any command with its name and arguments.
     #[inline]
-    pub(crate) fn has_marks_for(&self, command: &Command, args: &[&[u8]]) -> bool {
-        self.has_room_for_marks(|| if command.name == "invalidate" { args.len() - 1 } else { 0 })
+    pub(crate) fn has_marks_for(&self, name: &str, args: &[&[u8]]) -> bool {
+        self.has_room_for_marks(|| if name == "invalidate" { args.len() - 1 } else { 0 })
     }
 
     /// Opens the window of a key. The caller deletes its value.

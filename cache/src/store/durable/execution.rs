@@ -601,7 +601,9 @@ impl BatchExecution {
             _ if may_skip && !wants_replies => {}
             _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
-            (Ok(command), _) if !was_admitted && !keyspace.has_marks_for(command, args) => out.error(Error::MARKS_FULL),
+            (Ok(command), _) if !was_admitted && !keyspace.has_marks_for(command.name, args) => {
+                out.error(Error::MARKS_FULL)
+            }
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch || is_for_other_member;
                 keyspace.fill_mode = fill_mode;

@@ -12,9 +12,9 @@
 
 use triune_member::store::{Context, Ticket};
 
+use super::ballot::Ballot;
 use super::long_read::Reading;
 use super::taken_rows::TakenRows;
-use super::voter::Ballot;
 use super::{CacheReply, CacheStore, Input};
 use crate::model::keyspace::{DeadRows, Garbage};
 use crate::model::partition::Step;

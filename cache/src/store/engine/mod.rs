@@ -20,13 +20,14 @@
 //! |---|---|
 //! | `op`, `messages`, `limits`, `permissions`, `size` | what goes in and out |
 //! | `job`, `background`, `long_read`, `taken_rows` | work that is too long for a turn |
-//! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
+//! | `participant`, `ballot`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `active_expiry` | what only the leader does |
 //! | `evictor` | the leader's evictions, and the followers' reports of their reads |
 //! | `footprint` | how the groups on a member share `maxmemory` |
 
 mod active_expiry;
 mod background;
+mod ballot;
 mod evictor;
 mod footprint;
 mod gate;
@@ -72,6 +73,7 @@ use crate::store::txn::{Commit, FailedStep, TxnError};
 use crate::{Batch, Budget, DATABASES, End, MarkLimits, Replies};
 use active_expiry::ActiveExpiry;
 use background::Background;
+use ballot::Ballot;
 use evictor::Evictor;
 use footprint::SharedLimit;
 use gate::Gate;
@@ -89,7 +91,6 @@ use prepared::{Committed, PreparedLocks};
 pub use size::KeyspaceSize;
 pub(crate) use size::{DatabaseSizes, ReplicaSizes};
 use taken_rows::TakenRows;
-use voter::Ballot;
 
 /// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;

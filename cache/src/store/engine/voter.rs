@@ -8,18 +8,17 @@
 //! commit or an abort. Those come from the coordinator. If it is late, the group's leader looks up the outcome and logs
 //! it, which is called recovery.
 
-use bytes::Bytes;
 use triune_member::api::RequestError;
-use triune_member::store::{Context, KeptReplies, Origin, Outcome, Step};
+use triune_member::store::{Context, Origin, Outcome, Step};
 use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
+use super::ballot::{Ballot, explained};
 use super::job::Work;
 use super::op::Finish;
-use super::participant::encode_results;
 use super::prepared::{Committed, Prepared};
-use super::{CacheReply, CacheStore, Event, Op, rejection};
+use super::{CacheReply, CacheStore, Event, Op};
 use crate::model::partition;
-use crate::store::durable::{Durable, ReplyPolicy, Stamp};
+use crate::store::durable::{ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Txn, TxnError};
 
 impl Voter for CacheStore {
@@ -33,51 +32,6 @@ impl Voter for CacheStore {
 
     fn finish(id: u64, outcome: Option<Branch>) -> Op {
         Op::Finish(Finish::by_recovery(id, outcome))
-    }
-}
-
-/// A prepare that is being applied. Its rehearsals can be too long for a turn.
-#[derive(Debug)]
-pub(super) struct Ballot {
-    txn: Txn,
-    compares_hold: bool,
-    stamp: Stamp,
-    vetoes: Vec<(Branch, RequestError)>,
-    results: Option<Bytes>,
-}
-
-impl Ballot {
-    pub(super) const fn new(txn: Txn, compares_hold: bool, stamp: Stamp) -> Self {
-        Self { txn, compares_hold, stamp, vetoes: Vec::new(), results: None }
-    }
-
-    /// Estimates [`Self::fill_in`].
-    pub(super) fn cost(&self, durable: &Durable) -> u64 {
-        let rehearsed = [true, false].into_iter().filter(|succeeded| self.txn.needs_rehearsal(*succeeded));
-        rehearsed
-            .map(|succeeded| durable.rehearsal_cost(&self.txn, succeeded, self.stamp.now_ms))
-            .fold(0, u64::saturating_add)
-    }
-
-    /// Finds the branches that cannot run, and the results of the success branch.
-    pub(super) fn fill_in(&mut self, durable: &mut Durable) {
-        let Self { txn, stamp, vetoes, results, .. } = self;
-        let checks = [true, false].map(|succeeded| (succeeded, durable.check(txn, succeeded, stamp.now_ms)));
-        // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
-        durable.expire_before_vote(txn.keys(), *stamp);
-
-        for (succeeded, check) in checks {
-            let branch = Branch::of(succeeded);
-            if let Err(error) = check {
-                vetoes.push((branch, explained(error, txn)));
-            } else if txn.has_foreseeable_results(succeeded) {
-                match durable.rehearse(txn, succeeded, *stamp) {
-                    Ok(rehearsed) if succeeded => *results = encode_results(&rehearsed, KeptReplies::BYTES_MAX),
-                    Ok(_) => {}
-                    Err(failed) => vetoes.push((branch, failed.into())),
-                }
-            }
-        }
     }
 }
 
@@ -159,13 +113,5 @@ impl CacheStore {
         if std::mem::take(&mut self.has_lock_conflict) {
             cx.emit(Event::Released);
         }
-    }
-}
-
-/// Like [`rejection`], but it quotes the error of a script.
-fn explained(error: TxnError, txn: &Txn) -> RequestError {
-    match (error, txn.script_failure()) {
-        (TxnError::ScriptFailed, Some(failure)) => RequestError::Invalid(format!("{error}: {failure}").into()),
-        _ => rejection(error),
     }
 }

@@ -407,7 +407,7 @@ impl Txn {
     }
 
     pub(crate) fn compares_hold(&self, consumer_groups: &Coordinator) -> bool {
-        self.compares.iter().all(|compare| consumer_groups.committed_offset(&compare.of) == compare.expected)
+        self.compares.iter().all(|compare| compare.of.offset_in(consumer_groups) == compare.expected)
     }
 
     /// Returns the results of the branch's reads, before it runs. Each sees the commits of the steps before it.
@@ -421,7 +421,7 @@ impl Txn {
                 }
                 Step::ReadOffset(of) => {
                     let earlier = committed.get(&(&of.consumer_group, &of.topic, &of.partition)).copied();
-                    offsets.push(earlier.or_else(|| consumer_groups.committed_offset(of)).unwrap_or(-1));
+                    offsets.push(earlier.or_else(|| of.offset_in(consumer_groups)).unwrap_or(-1));
                 }
                 Step::Publish(_) => {}
             }
@@ -458,6 +458,10 @@ impl CommitOffset {
 }
 
 impl GroupPartition {
+    fn offset_in(&self, consumer_groups: &Coordinator) -> Option<i64> {
+        consumer_groups.committed_offset(&self.consumer_group, &self.topic, self.partition)
+    }
+
     /// Returns the step that sets this offset.
     pub fn commit(self, offset: i64) -> CommitOffset {
         let Self { consumer_group, topic, partition } = self;

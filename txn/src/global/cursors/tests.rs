@@ -1,3 +1,5 @@
+//! Tests the expiry, the limit and the kept replies of the cursors.
+
 use triune_member::api::CommandId;
 use triune_member::store::conformance;
 use triune_storage::MemStore;

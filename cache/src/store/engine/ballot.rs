@@ -1,0 +1,64 @@
+//! Works out a group's vote on a transaction: which branches cannot run, and what the success branch will return.
+
+use bytes::Bytes;
+use triune_member::api::RequestError;
+use triune_member::store::KeptReplies;
+use triune_txn::global::Branch;
+
+use super::participant::encode_results;
+use super::rejection;
+use crate::store::durable::{Durable, Stamp};
+use crate::store::txn::{Txn, TxnError};
+
+/// A prepare that is being applied. Its rehearsals can be too long for a turn.
+#[derive(Debug)]
+pub(super) struct Ballot {
+    pub(super) txn: Txn,
+    pub(super) compares_hold: bool,
+    pub(super) stamp: Stamp,
+    pub(super) vetoes: Vec<(Branch, RequestError)>,
+    pub(super) results: Option<Bytes>,
+}
+
+impl Ballot {
+    pub(super) const fn new(txn: Txn, compares_hold: bool, stamp: Stamp) -> Self {
+        Self { txn, compares_hold, stamp, vetoes: Vec::new(), results: None }
+    }
+
+    /// Estimates [`Self::fill_in`].
+    pub(super) fn cost(&self, durable: &Durable) -> u64 {
+        let rehearsed = [true, false].into_iter().filter(|succeeded| self.txn.needs_rehearsal(*succeeded));
+        rehearsed
+            .map(|succeeded| durable.rehearsal_cost(&self.txn, succeeded, self.stamp.now_ms))
+            .fold(0, u64::saturating_add)
+    }
+
+    /// Finds the branches that cannot run, and the results of the success branch.
+    pub(super) fn fill_in(&mut self, durable: &mut Durable) {
+        let Self { txn, stamp, vetoes, results, .. } = self;
+        let checks = [true, false].map(|succeeded| (succeeded, durable.check(txn, succeeded, stamp.now_ms)));
+        // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
+        durable.expire_before_vote(txn.keys(), *stamp);
+
+        for (succeeded, check) in checks {
+            let branch = Branch::of(succeeded);
+            if let Err(error) = check {
+                vetoes.push((branch, explained(error, txn)));
+            } else if txn.has_foreseeable_results(succeeded) {
+                match durable.rehearse(txn, succeeded, *stamp) {
+                    Ok(rehearsed) if succeeded => *results = encode_results(&rehearsed, KeptReplies::BYTES_MAX),
+                    Ok(_) => {}
+                    Err(failed) => vetoes.push((branch, failed.into())),
+                }
+            }
+        }
+    }
+}
+
+/// Like [`rejection`], but it quotes the error of a script.
+pub(super) fn explained(error: TxnError, txn: &Txn) -> RequestError {
+    match (error, txn.script_failure()) {
+        (TxnError::ScriptFailed, Some(failure)) => RequestError::Invalid(format!("{error}: {failure}").into()),
+        _ => rejection(error),
+    }
+}

@@ -56,3 +56,13 @@ def test_source_waits_for_room(new_cluster, postgres):
     stores.catch_up()
     assert stores.redis.get("row:2999") is None
     assert postgres.sql("SELECT reason FROM triune.rejected") == []
+
+
+def test_old_values_do_not_wait_for_room(new_cluster, postgres):
+    stores = start(new_cluster, "1h", postgres)
+    stores.redis.mset({"row:5000": "old", "single": "old"})
+    postgres.sql("SELECT triune.invalidate(0, 'row:' || n) FROM generate_series(1, 5000) n")
+    postgres.sql("SELECT triune.invalidate(0, 'single')")
+    stores.cluster.until("both are deleted", lambda: stores.redis.exists("row:5000", "single") == 0)
+    assert stale_value_expires(stores.redis, "row:1")
+    assert stale_value_expires(stores.redis, "single")

@@ -211,7 +211,13 @@ impl<'a> Task<'a> {
         let calls = self.sink.invalidations(self.name, &waiting.calls);
         let chunk_max = if size == TxnSize::Small { SMALL_INVALIDATIONS_MAX } else { INVALIDATIONS_MAX };
         for calls in calls.chunks(chunk_max) {
-            match self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await {
+            let mut outcome = self.sink.commit(self.name, Transaction::default(), calls.to_vec()).await;
+            // The cache may have no room to remember more invalidated keys. Their old values need not wait for that.
+            if matches!(outcome, Outcome::Failed(_)) {
+                outcome =
+                    self.sink.commit(self.name, Transaction::default(), calls.iter().map(as_deletion).collect()).await;
+            }
+            match outcome {
                 Outcome::Applied => {}
                 Outcome::Rejected(reason) | Outcome::Failed(reason) => return Err(reason),
                 Outcome::Overtaken => return Err("a commit without a guard was overtaken".into()),
@@ -352,6 +358,12 @@ impl Maintenance {
         }
         self.failure = failure;
     }
+}
+
+/// Turns an `INVALIDATE` into a `DEL`.
+fn as_deletion(invalidation: &Call) -> Call {
+    let keys = invalidation.args.iter().skip(1).cloned();
+    Call { args: ["DEL".into()].into_iter().chain(keys).collect(), ..*invalidation }
 }
 
 pub(super) fn leads(topology: &Topology) -> bool {

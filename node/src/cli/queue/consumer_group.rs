@@ -108,14 +108,12 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         Action::Reset(options) => reset(client, options)?,
         Action::Skip(options) => {
             let etcd = etcd.context("this command needs the etcd port too; pass --endpoints")?;
-            let group = options.group.clone();
-            let found = find(client, &group)?;
-            ensure!(!found.is_share_group, "{group} is a share group, which moves failed records by itself");
-            let output = skip::run(client, &etcd, options)?;
-            if found.state == "Dead" {
-                eprintln!("note: {group} is a new group");
-            }
-            output
+            let group = &options.group;
+            ensure!(
+                !find(client, group)?.is_share_group,
+                "{group} is a share group, which moves failed records by itself"
+            );
+            skip::run(client, &etcd, options)?
         }
     };
     Ok(writeln!(io::stdout(), "{output}")?)

@@ -32,20 +32,29 @@ pub(super) struct Options {
     /// The partition in which the group is stuck
     #[arg(long, value_name = "NUMBER")]
     partition: u16,
+    /// Fail unless the group's next record has this offset. Required if the group has no offset in the partition
+    #[arg(long)]
+    offset: Option<i64>,
 }
 
 pub(super) fn run(client: &mut Client, etcd: &Target, options: Options) -> anyhow::Result<String> {
-    let Options { group, topic, partition } = options;
+    let Options { group, topic, partition, offset: wanted } = options;
     let index = select_partitions(&client.topic(&topic)?, Some(partition))?.start;
     let offset_key = Bytes::from(format!("{OFFSET_PREFIX}{group}/{topic}/{index}"));
     let committed = committed_offset(etcd, &offset_key).context("cannot read the group's offset")?;
     let Some(mut record) = first_record(client, &(topic.clone(), index), committed.unwrap_or(0))? else {
         bail!("the group {group} has no record left to read in partition {index} of {topic}");
     };
+    let offset = record.offset;
+    ensure!(wanted.is_none_or(|wanted| wanted == offset), "the next record of the group {group} has offset {offset}");
+    // A mistyped group or topic has no offset either.
+    ensure!(
+        committed.is_some() || wanted.is_some(),
+        "the group {group} has no offset in partition {index} of {topic}; to skip the first record, pass --offset {offset}"
+    );
     let letters = dead_letter_topic(&group);
     create_dead_letter_topic(client, &letters)?;
 
-    let offset = record.offset;
     let next = offset + 1;
     let headers = [
         ("__dlq.errors.topic", topic.clone()),

@@ -10,9 +10,9 @@ pytestmark = pytest.mark.gate
 FULL = "too many keys were invalidated recently"
 
 
-def start(new_cluster, window, postgres=None):
-    """The member has room for about 1,400 marks."""
-    flags = [f"--cache-invalidation-window={window}", f"--limit-override=cache.invalidation_bytes_max={256 << 10}"]
+def start(new_cluster, window, postgres=None, bytes_max=256 << 10):
+    """By default the member has room for about 1,400 marks."""
+    flags = [f"--cache-invalidation-window={window}", f"--limit-override=cache.invalidation_bytes_max={bytes_max}"]
     cluster = new_cluster([*FLAGS, *flags], proxied=False, size=1)
     if postgres:
         cluster.add_source(postgres)
@@ -59,10 +59,11 @@ def test_source_waits_for_room(new_cluster, postgres):
 
 
 def test_old_values_do_not_wait_for_room(new_cluster, postgres):
-    stores = start(new_cluster, "1h", postgres)
-    stores.redis.mset({"row:5000": "old", "single": "old"})
-    postgres.sql("SELECT triune.invalidate(0, 'row:' || n) FROM generate_series(1, 5000) n")
+    # The last quarter of the table must be larger than one batch.
+    stores = start(new_cluster, "1h", postgres, bytes_max=4 << 20)
+    stores.redis.mset({"row:25000": "old", "single": "old"})
+    postgres.sql("SELECT triune.invalidate(0, 'row:' || n) FROM generate_series(1, 25000) n")
     postgres.sql("SELECT triune.invalidate(0, 'single')")
-    stores.cluster.until("both are deleted", lambda: stores.redis.exists("row:5000", "single") == 0)
+    stores.cluster.until("both are deleted", lambda: stores.redis.exists("row:25000", "single") == 0)
     assert stale_value_expires(stores.redis, "row:1")
     assert stale_value_expires(stores.redis, "single")

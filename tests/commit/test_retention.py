@@ -1,7 +1,10 @@
 """Time alone deletes no work that has just arrived, or that still waits for a worker."""
 
+import re
+
 import pytest
 from confluent_kafka import AcknowledgeType, ShareConsumer
+from confluent_kafka.admin import AdminClient
 
 from commit.stores import FLAGS, Stores
 
@@ -58,7 +61,8 @@ def test_jobs_wait_for_their_worker_beyond_the_retention(new_cluster):
     await_cleaner(stores)
     assert b"waiting" in stores.values("jobs")
     assert stores.values("jobs.retry.workers") == [b"failed"]
-    assert "retention.ms=-1" in stores.triune("topic describe jobs.retry.workers").replace(" ", "")
+    assert re.search(r"(?m)^retention\.ms +-1\b", stores.triune("topic settings jobs.retry.workers"))
 
-    stores.triune("consumer-group delete workers")
+    admin = AdminClient({"bootstrap.servers": stores.kafka()})
+    admin.delete_consumer_groups(["workers"])["workers"].result()
     stores.cluster.until("the job has expired", lambda: not stores.values("jobs"))

@@ -53,12 +53,12 @@ impl LateArrivals {
         }
         if self.spans.len() > SPANS_MAX {
             // Merging a span delays the expiry of all that has arrived since the one before it. Keep that delay short.
-            let delay_ms = |index: &usize| {
-                self.spans[index + 1].arrived_ms.abs_diff(self.spans[index.saturating_sub(1)].arrived_ms)
-            };
-            let index = (0..SPANS_MAX).min_by_key(delay_ms).unwrap_or(0);
+            let arrivals = || self.spans.iter().map(|span| span.arrived_ms);
+            let before = arrivals().take(1).chain(arrivals());
+            let delays = arrivals().skip(1).zip(before).map(|(next_ms, before_ms)| next_ms.abs_diff(before_ms));
+            let index = delays.enumerate().min_by_key(|(_, delay_ms)| *delay_ms).map_or(0, |(index, _)| index);
             let next = self.spans.remove(index + 1);
-            self.spans[index].extend_to(next);
+            self.spans.get_mut(index).expect("it precedes the removed span").extend_to(next);
         }
     }
 

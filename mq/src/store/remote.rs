@@ -81,6 +81,7 @@ impl PartitionRange {
 
 impl TopicRanges {
     /// Returns the offset of a partition's next record, if this group has the partition.
+    #[cfg(feature = "testing")]
     pub(super) fn end_of(&self, index: i32) -> Option<i64> {
         self.partitions.iter().find(|range| range.index == index).map(|range| range.end)
     }

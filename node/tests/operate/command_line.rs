@@ -34,7 +34,9 @@ fn skip_moves_a_record_to_the_dead_letters_and_the_offset_past_it() {
     assert!(shell(&cluster, skip).unwrap_err().contains("pass --offset 0"));
     assert!(shell(&cluster, &format!("{skip} --offset 1")).unwrap_err().contains("has offset 0"));
     for (offset, option, key, value) in [(0, "--offset 0", "k/1", "bad"), (1, "", "k", "worse")] {
-        assert!(run(&format!("{skip} {option}")).contains(&format!("moved offset {offset} of partition 0 of t to dlq.g")));
+        assert!(
+            run(&format!("{skip} {option}")).contains(&format!("moved offset {offset} of partition 0 of t to dlq.g"))
+        );
         assert_eq!(parsed("consumer-group describe g")["offsets"][0]["committed"], offset + 1);
         let letter = parsed("consume dlq.g --offset -1");
         assert_eq!(letter["offset"], offset);

@@ -87,9 +87,8 @@ def test_many_commands(cluster):
 
 
 def test_record_size(cluster):
-    """The header `triune-id` counts too."""
     redis = redis_client(cluster, start(cluster))
-    assert redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588 - 150)) == [0, 0]
+    assert redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588 - 100)) == [0, 0]
     with rejected("max.message.bytes"):
         redis.execute_command("MQ.PRODUCE", "t", "k", bytes(1_048_588))
 
@@ -151,6 +150,13 @@ def test_source_transaction(cluster, postgres, redis):
     revisions = {redis.execute_command("KV.GET", key, "WITHREVISION")[1] for key in range(1, 1_001)}
     assert len(revisions) == 1, revisions
     assert revisions != {0}
+
+
+def test_identities_do_not_split_a_source_transaction(cluster, postgres, redis):
+    records = "SELECT triune.publish('t', 'k', repeat('x', 980)) FROM generate_series(1, 998)"
+    apply(cluster, postgres, redis, f"SELECT triune.put('first', 'v'); {records}; SELECT triune.put('last', 'v')")
+    first, last = (redis.execute_command("KV.GET", key, "WITHREVISION")[1] for key in ("first", "last"))
+    assert first == last != 0
 
 
 @pytest.mark.usefixtures("mariadb")

@@ -116,7 +116,7 @@ impl Envelope {
 #[derive(Debug, Default)]
 pub struct Body {
     head: Vec<u8>,
-    /// The bytes of the head that belong to operations with their own size limit.
+    /// The bytes of the head that do not count towards the size limit of a request.
     pub(crate) exempt_bytes: usize,
     /// Large values. They reach the log and the other members without a copy.
     pub sections: Vec<Bytes>,
@@ -141,6 +141,11 @@ impl Body {
     pub fn put_field(&mut self, number: u32, op: &impl Message) {
         self.head.reserve_exact(message::encoded_len(number, op));
         message::encode(number, op, &mut self.head);
+    }
+
+    /// Leaves `bytes` of the fields so far out of the request's size, because the server has added them.
+    pub fn exempt(&mut self, bytes: usize) {
+        self.exempt_bytes = self.head.len().min(self.exempt_bytes + bytes);
     }
 
     /// Returns the fields that `encode` writes, instead of adding them to the head. Its sections are added.

@@ -200,7 +200,11 @@ impl Operation for Op {
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::AlterBrokers(change) => body.put_field(ALTER_BROKERS, &change),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
-            Self::Txn(txn) => body.put_field(TXN, &LoggedTxn::new(txn)),
+            Self::Txn(txn) => {
+                let identity_bytes = txn.all_steps().filter_map(Step::as_publish).map(|it| it.identity_bytes()).sum();
+                body.put_field(TXN, &LoggedTxn::new(txn));
+                body.exempt(identity_bytes);
+            }
             Self::Share(op) => {
                 body.put_field(SHARE, &());
                 body.sections.push(op.to_bytes());

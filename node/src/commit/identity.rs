@@ -79,12 +79,12 @@ pub(super) fn guarded_commit(transaction: &Transaction) -> Option<&CommitOffset>
 /// Adds the header, unless the record has it.
 pub(super) fn set_identity(record: &mut Publish, identity: Bytes) {
     if !has_identity(record) {
-        record.headers.push((Bytes::from_static(HEADER.as_bytes()), Some(identity)));
+        record.headers.push((Bytes::from_static(Publish::IDENTITY_HEADER.as_bytes()), Some(identity)));
     }
 }
 
 fn has_identity(record: &Publish) -> bool {
-    record.headers.iter().any(|(name, _)| name == HEADER)
+    record.headers.iter().any(|(name, _)| name == Publish::IDENTITY_HEADER)
 }
 
 /// Returns a UUID of version 8, whose other bits an application chooses (RFC 9562, section 5.8).
@@ -113,5 +113,3 @@ impl Hasher {
         u128::from_le_bytes(*self.0.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 }
-
-const HEADER: &str = "triune-id";

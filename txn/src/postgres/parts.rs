@@ -79,7 +79,7 @@ impl Part {
 fn cut(rows: Vec<Row>) -> Vec<Part> {
     let mut parts = Vec::<Part>::new();
     for Row { end, seq, call } in rows {
-        let bytes = call.args.iter().map(Bytes::len).sum();
+        let bytes = size(&call);
         match parts.last_mut() {
             Some(part) if part.has_capacity(bytes) => {
                 part.end = end;
@@ -90,6 +90,17 @@ fn cut(rows: Vec<Row>) -> Vec<Part> {
         }
     }
     parts
+}
+
+/// The bytes of the arguments, without the identity of a record.
+fn size(call: &Call) -> usize {
+    let all: usize = call.args.iter().map(Bytes::len).sum();
+    match &call.args[..] {
+        [name, _, _, _, .., option, id, _, _timestamp] if name == "MQ.PRODUCE" && option == "ID" => {
+            all - option.len() - id.len()
+        }
+        _ => all,
+    }
 }
 
 const IS_LAST: i64 = 1 << 62;

@@ -330,7 +330,7 @@ impl Queue {
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         // The size of a batch with only this record, which does not depend on the timestamp.
-        let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
+        let bytes = (HEADER_BYTES + step.record(0).encoded_len() - step.identity_bytes()) as i64;
         let reserved = created.len() as i32 * txn.partitions_default;
         if topic.is_none() && created.insert(&step.topic) {
             self.topics.check_new_with_reserved(&step.topic, txn.partitions_default, reserved)?;
@@ -470,9 +470,20 @@ impl GroupPartition {
 }
 
 impl Publish {
+    /// The name of the header whose UUID identifies a record and all its copies. It counts towards no size limit.
+    pub const IDENTITY_HEADER: &str = "triune-id";
+
     /// Creates a record without a key or headers.
     pub fn new(topic: &str, value: impl Into<Bytes>) -> Self {
         Self { topic: topic.into(), value: Some(value.into()), ..Self::default() }
+    }
+
+    /// Returns how much an identity adds to the record or to its entry, at most.
+    pub(crate) fn identity_bytes(&self) -> usize {
+        let is_identity = |(name, value): &(Bytes, Option<Bytes>)| {
+            name == Self::IDENTITY_HEADER && value.as_ref().is_some_and(|value| value.len() == UUID_BYTES)
+        };
+        if self.headers.iter().any(is_identity) { Self::IDENTITY_HEADER.len() + UUID_BYTES + FRAMING_BYTES } else { 0 }
     }
 
     fn record(&self, commit_ms: u64) -> RawRecord {
@@ -501,6 +512,10 @@ impl From<CommitOffset> for Step {
 /// The maximum number of steps in one subtransaction. A tiny record can cost a whole batch header, and this keeps a
 /// subtransaction within 320 KiB of the size of its transaction.
 const SUBTRANSACTION_STEPS_MAX: usize = 4096;
+/// The length of a UUID as text.
+const UUID_BYTES: usize = 36;
+/// The tags and lengths of a header, and one more byte for the length of its record.
+const FRAMING_BYTES: usize = 7;
 
 #[cfg(test)]
 mod tests;

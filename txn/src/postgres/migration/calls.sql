@@ -19,6 +19,9 @@ BEGIN
         RETURN triune.refuse(format('an argument of %s is NULL', encode(args[1], 'escape')));
     ELSIF pg_column_size(args) > 1000000 THEN
         RETURN triune.refuse(format('the call has %s bytes, and the limit is 1000000', pg_column_size(args)));
+    ELSIF args[1] = 'MQ.PRODUCE' THEN
+        -- The record's identity is stored with the call, so a retry and a replay repeat it. It counts towards no limit.
+        args := args || ARRAY['ID', gen_random_uuid()::text]::bytea[];
     END IF;
     INSERT INTO triune.calls (db, invalidates, args) VALUES (database, invalidates, args);
     RETURN true;
@@ -112,8 +115,7 @@ BEGIN
     IF triune.may_be_traced() THEN
         args := args || triune.trace_option(headers, triune.trace_context());
     END IF;
-    -- The record's identity is stored with the call, so a retry and a replay repeat it.
-    RETURN triune.append(0, args || ARRAY['ID', gen_random_uuid()::text]::bytea[], false);
+    RETURN triune.append(0, args, false);
 END $$;
 
 -- The commands that write, each with its number of arguments including the name. -n means at least n.

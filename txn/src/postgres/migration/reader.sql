@@ -123,7 +123,9 @@ BEGIN
         RETURN NEXT call;
         transactions := transactions + call.is_last::integer;
         rows := rows + 1;
-        bytes := bytes + pg_column_size(call.args);
+        -- The identity of a record does not count.
+        bytes := bytes + pg_column_size(call.args)
+            - CASE WHEN call.args[1] = 'MQ.PRODUCE' AND call.args[greatest(cardinality(call.args) - 1, 5)] = 'ID' THEN 48 ELSE 0 END;
     END LOOP;
     CLOSE calls;
 

@@ -3,8 +3,6 @@
 //! A reply normally exists only at the member whose client waits. A store that must repeat it later, at any member,
 //! asks for it with [`Operation::keeps_replies`](super::Operation::keeps_replies).
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use prost::Message;
 
@@ -13,9 +11,13 @@ use super::{Engine, id_of};
 /// The result of [`Engine::encode_reply`] for each store.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct KeptReplies {
-    #[prost(btree_map = "uint32, bytes", tag = "1")]
-    by_store: BTreeMap<u32, Bytes>,
+    #[prost(message, repeated, tag = "1")]
+    by_store: Vec<OfStore>,
 }
+
+/// The ID of a store, and its reply.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct OfStore(#[prost(uint32, tag = "1")] u32, #[prost(bytes = "bytes", tag = "2")] Bytes);
 
 impl KeptReplies {
     /// The size limit of all replies together.
@@ -28,7 +30,8 @@ impl KeptReplies {
 
     /// Decodes the reply of the store `E`. Returns `None` if the entry had no operation for it.
     pub fn get<E: Engine, M: Message + Default>(&self) -> Option<M> {
-        M::decode(self.by_store.get(&id_of::<E>())?.clone()).ok()
+        let OfStore(_, reply) = self.by_store.iter().find(|OfStore(store, _)| *store == id_of::<E>())?;
+        M::decode(reply.clone()).ok()
     }
 
     /// Adds the reply of the store `E`. Returns `None` if it cannot be kept.
@@ -37,8 +40,8 @@ impl KeptReplies {
     }
 
     pub(crate) fn with_encoded(mut self, store: u32, encode: impl FnOnce(usize) -> Option<Bytes>) -> Option<Self> {
-        let used: usize = self.by_store.values().map(Bytes::len).sum();
-        self.by_store.insert(store, encode(Self::BYTES_MAX.saturating_sub(used))?);
+        let used: usize = self.by_store.iter().map(|OfStore(_, reply)| reply.len()).sum();
+        self.by_store.push(OfStore(store, encode(Self::BYTES_MAX.saturating_sub(used))?));
         Some(self)
     }
 }

@@ -243,30 +243,25 @@ fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     if seconds == 0 {
         return Err("the TTL must be at least one second".into());
     }
-    // The id is a cursor that must be missing (0), and that is then 1 until it expires.
-    let at_most = 0;
+    // The id is a cursor that is 1 until it expires.
     to.part::<CursorTxn>().once.get_or_insert_with(|| Box::new(Once::without_ids())).ids.push(name.clone());
-    Ok(guarded(to, at_most, CursorStep::new(name, Some(1), Some(u64::from(seconds) * 1_000))))
+    to.push::<CursorTxn>(Branch::Success, CursorStep::new(name, Some(1), Some(u64::from(seconds) * 1_000)));
+    Ok(Reply::Advanced)
 }
 
 /// `TXN.ADVANCE name bound value`: the transaction fails if the cursor is above the bound, and otherwise sets it.
 fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let name = args.text("name")?;
-    let at_most = args.number("bound")?;
+    let at_most: u64 = args.number("bound")?;
     let next = args.number::<u64>("new value")?;
     // If a cursor could decrease, a transaction that has already committed would pass its guard again. The upper limit
     // exists because RESP's integers are signed.
     if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
         return Err("the new value must be at least the bound, and below 2^63".into());
     }
-    Ok(guarded(to, at_most, CursorStep::new(name, Some(next), None)))
-}
-
-/// Adds a step of a cursor, and the guard that the cursor is `at_most` this value before.
-fn guarded(to: &mut Transaction, at_most: u64, step: CursorStep) -> Reply {
-    to.part::<CursorTxn>().guards.push(CursorGuard { name: step.name.clone(), at_most });
-    to.push::<CursorTxn>(Branch::Success, step);
-    Reply::Advanced
+    to.part::<CursorTxn>().guards.push(CursorGuard { name: name.clone(), at_most });
+    to.push::<CursorTxn>(Branch::Success, CursorStep::new(name, Some(next), None));
+    Ok(Reply::Advanced)
 }
 
 /// Adds a step that reads the named cursor, and sets it if there is a `value`.

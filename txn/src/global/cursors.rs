@@ -32,7 +32,7 @@ use triune_member::store::{
 use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
-use super::once::{KeptReply, Once, ReplyTable, UsedId};
+use super::once::{KeptReply, Once, ReplyKey, ReplyTable, UsedId};
 use super::{Branch, Order, Participant, limits};
 
 /// A read of the cursors. `now_ms` is the log time against which their expiry is checked.
@@ -121,6 +121,9 @@ struct Cursor {
     /// The [`Once::fingerprint`] of the request whose id this is.
     #[prost(fixed64, optional, tag = "4")]
     fingerprint: Option<u64>,
+    /// The log time at which that request has committed, or 0.
+    #[prost(uint64, tag = "8")]
+    committed_at_ms: u64,
 }
 
 impl Engine for Cursors {
@@ -145,7 +148,7 @@ impl Engine for Cursors {
                 (Ok(name), Ok(cursor), Ok(reply)) => {
                     let name: Arc<str> = name.into();
                     if reply.replies.is_some() {
-                        cursors.replies.insert(Arc::clone(&name), &reply);
+                        cursors.replies.insert(cursor.reply_key(&name), &reply);
                     }
                     cursors.insert(name, cursor);
                 }
@@ -164,18 +167,23 @@ impl Engine for Cursors {
         *self = stored;
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, branch: Branch) -> Outcome<Vec<u64>> {
+    fn execute(
+        &mut self,
+        _: &mut Context<Self>,
+        origin: &Origin,
+        mut txn: CursorTxn,
+        branch: Branch,
+    ) -> Outcome<Vec<u64>> {
+        let once = txn.once.take().filter(|_| branch.is_success());
         let steps = txn.branch(branch);
         let now_ms = origin.stamp_ms;
         for name in self.removable(steps, now_ms) {
             self.remove(&name);
         }
-        let once = txn.once.as_deref().filter(|_| branch.is_success());
-        let ids = BTreeSet::from_iter(once.iter().flat_map(|once| &once.ids));
-        let fingerprint_of = |step: &CursorStep| once.filter(|_| ids.contains(&step.name)).map(|once| once.fingerprint);
-        let values = steps.iter().map(|step| self.run(step, fingerprint_of(step), now_ms)).collect();
+        let fingerprint = once.as_ref().map(|once| once.fingerprint);
+        let values = steps.iter().map(|step| self.run(step, step.ttl_ms.and(fingerprint), now_ms)).collect();
         if let Some(once) = once {
-            self.keep_reply(once, &values, now_ms);
+            self.keep_reply(*once, &values);
         }
         self.drop_excess_replies();
         Ok(Step::Done(values))
@@ -194,8 +202,8 @@ impl Engine for Cursors {
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         for name in mem::take(&mut self.changed) {
-            let reply = self.replies.get(&name).unwrap_or_default();
-            let row = self.cursors.get(&name).map(|cursor| [&cursor.encode_to_vec(), reply].concat().into());
+            let reply = |cursor: &Cursor| self.replies.get(&cursor.reply_key(&name)).unwrap_or_default();
+            let row = self.cursors.get(&name).map(|cursor| [&cursor.encode_to_vec(), reply(cursor)].concat().into());
             batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row));
         }
     }
@@ -232,6 +240,10 @@ impl Preconditions for Cursors {
 
     fn check(&self, origin: &Origin, txn: &CursorTxn, branch: Branch) -> Result<(), Failure> {
         let steps = txn.branch(branch);
+        // Usually the store is far from full, and no cursor needs to be looked up.
+        if self.bytes + steps.iter().map(|step| cost(&step.name)).sum::<u64>() <= self.bytes_max {
+            return Ok(());
+        }
         let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
         // Count the cursors that `execute` will remove as free. A rejected operation removes none, so a full
@@ -285,20 +297,23 @@ impl Cursors {
         if !cursor.fingerprint.map_or(may_be_id, |fingerprint| fingerprint == once.fingerprint) {
             return Err(RequestError::own(UsedId::OtherRequest));
         }
-        let reply = self.replies.get(id).and_then(|encoded| KeptReply::decode(encoded).ok());
+        let reply = self
+            .replies
+            .get(&cursor.reply_key(&id.as_str().into()))
+            .and_then(|encoded| KeptReply::decode(encoded).ok());
         let reply = reply.filter(|reply| reply.format == once.reply_format);
         Err(RequestError::own(reply.map_or(UsedId::ReplyDropped, UsedId::Repeat)))
     }
 
     /// Stores the replies of all parts with the request's first id. `values` is the reply of this store.
-    fn keep_reply(&mut self, once: &Once, values: &Vec<u64>, now_ms: u64) {
+    fn keep_reply(&mut self, once: Once, values: &Vec<u64>) {
         // A later step may have deleted the id.
-        if let Some((id, _)) = once.ids.first().and_then(|id| self.cursors.get_key_value(id.as_str()))
-            && let Some(elsewhere) = once.elsewhere.clone()
-            && let Some(replies) = once.replies.clone().and_then(|others| others.with::<Self>(values))
+        if let Some((id, cursor)) = once.ids.first().and_then(|id| self.cursors.get_key_value(id.as_str()))
+            && let Some(elsewhere) = once.elsewhere
+            && let Some(replies) = once.replies.and_then(|others| others.with::<Self>(values))
         {
-            let reply = KeptReply { replies: Some(replies), elsewhere, format: once.reply_format, kept_at_ms: now_ms };
-            self.replies.insert(Arc::clone(id), &reply);
+            let reply = KeptReply { replies: Some(replies), elsewhere, format: once.reply_format };
+            self.replies.insert(cursor.reply_key(id), &reply);
         }
     }
 
@@ -306,8 +321,7 @@ impl Cursors {
     fn drop_excess_replies(&mut self) {
         for _ in 0..DROPPED_REPLIES_MAX {
             let is_over = self.bytes + self.replies.bytes() > self.bytes_max;
-            let Some(id) = self.replies.oldest().filter(|_| is_over) else { return };
-            self.replies.remove(&id);
+            let Some(id) = is_over.then(|| self.replies.drop_oldest()).flatten() else { return };
             self.changed.insert(id);
         }
     }
@@ -321,7 +335,11 @@ impl Cursors {
                 let name: Arc<str> = step.name.as_str().into();
                 let deadline_ms = step.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
                 self.changed.insert(Arc::clone(&name));
-                self.insert(name, Cursor { value, deadline_ms, is_evictable: step.is_evictable, fingerprint });
+                let committed_at_ms = fingerprint.map_or(0, |_| now_ms);
+                self.insert(
+                    name,
+                    Cursor { value, deadline_ms, is_evictable: step.is_evictable, fingerprint, committed_at_ms },
+                );
             }
         }
         before
@@ -338,7 +356,7 @@ impl Cursors {
 
     fn remove(&mut self, name: &str) {
         let Some((name, cursor)) = self.cursors.remove_entry(name) else { return };
-        self.replies.remove(&name);
+        self.replies.remove(&cursor.reply_key(&name));
         self.bytes -= cost(&name);
         self.digest ^= cursor.hash(&name);
         if let Some(at_ms) = cursor.deadline_ms {
@@ -374,6 +392,10 @@ impl Cursors {
 }
 
 impl Cursor {
+    fn reply_key(self, name: &Arc<str>) -> ReplyKey {
+        (self.committed_at_ms, Arc::clone(name))
+    }
+
     fn hash(self, name: &str) -> u64 {
         let seed = u64::from(crc32c::crc32c(name.as_bytes()));
         let words = [self.value, self.deadline_ms.unwrap_or(0)].into_iter().chain(self.fingerprint);

@@ -9,7 +9,7 @@
 //! 3. The replies decide no result of an entry. They take the memory that the cursors leave free, and the oldest are
 //!    dropped first.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use super::{Branch, Committed, Hooks, Transaction};
 /// Identifies the request of a transaction. It belongs to a [`CursorTxn`](super::CursorTxn) whose steps set the ids.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Once {
-    /// The cursors that are the request's ids. The first one gets the replies.
+    /// The cursors that are the request's ids: those that its steps set with a TTL. The first one gets the replies.
     #[prost(string, repeated, tag = "1")]
     pub ids: Vec<String>,
     /// A hash of the user and of all that the request does.
@@ -69,9 +69,6 @@ pub struct KeptReply {
     pub(super) elsewhere: Bytes,
     #[prost(uint32, tag = "7")]
     pub(super) format: u32,
-    /// The log time of the commit.
-    #[prost(uint64, tag = "8")]
-    pub(super) kept_at_ms: u64,
 }
 
 /// Turns the rejection of a repeat into the outcome of the first attempt.
@@ -93,13 +90,15 @@ impl Recall {
     }
 }
 
-/// The kept replies of one replica, by id. They stay encoded, which takes the least memory.
+/// The kept replies of one replica, by the time of their commit and their id. They stay encoded, which takes the least
+/// memory.
 #[derive(Debug, Default)]
 pub(super) struct ReplyTable {
-    by_id: BTreeMap<Arc<str>, (u64, Box<[u8]>)>,
-    by_age: BTreeSet<(u64, Arc<str>)>,
+    by_age: BTreeMap<ReplyKey, Box<[u8]>>,
     bytes: u64,
 }
+
+pub(super) type ReplyKey = (u64, Arc<str>);
 
 impl ReplyTable {
     pub(super) const fn bytes(&self) -> u64 {
@@ -107,31 +106,30 @@ impl ReplyTable {
     }
 
     /// Returns an encoded [`KeptReply`].
-    pub(super) fn get(&self, id: &str) -> Option<&[u8]> {
-        self.by_id.get(id).map(|(_, encoded)| &**encoded)
-    }
-
-    pub(super) fn oldest(&self) -> Option<Arc<str>> {
-        self.by_age.first().map(|(_, id)| Arc::clone(id))
+    pub(super) fn get(&self, key: &ReplyKey) -> Option<&[u8]> {
+        self.by_age.get(key).map(AsRef::as_ref)
     }
 
     /// The id must have no reply yet.
-    pub(super) fn insert(&mut self, id: Arc<str>, reply: &KeptReply) {
+    pub(super) fn insert(&mut self, key: ReplyKey, reply: &KeptReply) {
         let encoded = reply.encode_to_vec().into_boxed_slice();
         self.bytes += cost(&encoded);
-        self.by_age.insert((reply.kept_at_ms, Arc::clone(&id)));
-        self.by_id.insert(id, (reply.kept_at_ms, encoded));
+        self.by_age.insert(key, encoded);
     }
 
-    pub(super) fn remove(&mut self, id: &str) {
-        if let Some((id, (kept_at_ms, encoded))) = self.by_id.remove_entry(id) {
-            self.bytes -= cost(&encoded);
-            self.by_age.remove(&(kept_at_ms, id));
-        }
+    pub(super) fn remove(&mut self, key: &ReplyKey) {
+        self.bytes -= self.by_age.remove(key).map_or(0, |encoded| cost(&encoded));
+    }
+
+    /// Returns the id whose reply was dropped.
+    pub(super) fn drop_oldest(&mut self) -> Option<Arc<str>> {
+        let ((_, id), encoded) = self.by_age.pop_first()?;
+        self.bytes -= cost(&encoded);
+        Some(id)
     }
 }
 
-/// The memory of one reply, with its share of both trees.
+/// The memory of one reply, with its share of the tree.
 const fn cost(encoded: &[u8]) -> u64 {
     encoded.len() as u64 + 128
 }

@@ -61,7 +61,7 @@ pub struct BatchExecution {
     kind: Kind,
     /// Whether the batch is a part of a transaction across stores.
     is_checked: bool,
-    /// Whether the batch must repeat a speculation, so that no key may be removed before it.
+    /// Whether the batch is a rehearsal or repeats one. No key may be removed between the two.
     pub(super) is_rehearsed: bool,
     /// The estimate of a transaction, or of the commands of a pipeline that have run.
     work: u64,
@@ -234,7 +234,10 @@ impl BatchExecution {
             self.kind = Kind::Unlimited;
         } else if self.kind == Kind::Checked {
             self.set_limit(keyspace.work_max);
-            self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
+            // The estimate is only for the member's status, and a rehearsal has its own.
+            if !self.is_rehearsed {
+                self.work = self.batch.estimate(keyspace, self.now_ms(), keyspace.work_max);
+            }
         } else if let Some(end) = self.reason_not_to_run(keyspace, locked_keys, before_ms) {
             self.replies.end = end;
             // Nothing runs, and that is what an inquiry concludes from a missing receipt.

@@ -150,6 +150,7 @@ impl Durable {
         let before_ms = self.clock_ms();
         let speculation = self.advance(stamp).begin_speculation();
         let mut execution = BatchExecution::checked(batch, stamp, ReplyPolicy::Keep);
+        execution.is_rehearsed = true;
         execution.begin(&mut self.keyspace, &self.locked_keys, before_ms);
         execution.proceed(&mut self.keyspace, &mut { Budget::UNLIMITED });
         self.keyspace.end_speculation(speculation);

@@ -8,7 +8,7 @@ use triune_txn::global::Branch;
 use super::participant::encode_results;
 use super::rejection;
 use crate::store::durable::{Durable, Stamp};
-use crate::store::txn::{Txn, TxnError};
+use crate::store::txn::{Rehearsal, Txn, TxnError};
 
 /// A prepare that is being applied. Its rehearsals can be too long for a turn.
 #[derive(Debug)]
@@ -27,10 +27,8 @@ impl Ballot {
 
     /// Estimates [`Self::fill_in`].
     pub(super) fn cost(&self, durable: &Durable) -> u64 {
-        let rehearsed = [true, false].into_iter().filter(|succeeded| self.txn.needs_rehearsal(*succeeded));
-        rehearsed
-            .map(|succeeded| durable.rehearsal_cost(&self.txn, succeeded, self.stamp.now_ms))
-            .fold(0, u64::saturating_add)
+        let rehearsals = [true, false].into_iter().filter_map(|succeeded| Rehearsal::of(&self.txn, succeeded));
+        rehearsals.map(|it| it.work(durable, self.stamp.now_ms)).fold(0, u64::saturating_add).saturating_mul(2)
     }
 
     /// Finds the branches that cannot run, and the results of the success branch.
@@ -41,15 +39,15 @@ impl Ballot {
         durable.expire_before_vote(txn.keys(), *stamp);
 
         for (succeeded, check) in checks {
-            let branch = Branch::of(succeeded);
-            if let Err(error) = check {
-                vetoes.push((branch, explained(error, txn)));
-            } else if txn.has_foreseeable_results(succeeded) {
-                match durable.rehearse(txn, succeeded, *stamp) {
-                    Ok(rehearsed) if succeeded => *results = encode_results(&rehearsed, KeptReplies::BYTES_MAX),
-                    Ok(_) => {}
-                    Err(failed) => vetoes.push((branch, failed.into())),
-                }
+            let outcome = match (check, Rehearsal::of(txn, succeeded)) {
+                (Err(error), _) => Err(explained(error, txn)),
+                (Ok(()), Some(rehearsal)) => rehearsal.run(durable, txn, *stamp).map(Some).map_err(RequestError::from),
+                (Ok(()), None) => Ok(txn.known_results(succeeded)),
+            };
+            match outcome {
+                Ok(Some(known)) if succeeded => *results = encode_results(&known, KeptReplies::BYTES_MAX),
+                Ok(_) => {}
+                Err(error) => vetoes.push((Branch::of(succeeded), error)),
             }
         }
     }

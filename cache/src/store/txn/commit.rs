@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::Step;
 use super::{Compare, Watched, database};
-use super::{FailedStep, StepResult, Txn, TxnError};
+use super::{FailedStep, Rehearsal, StepResult, Txn, TxnError};
 use crate::model::command::Flags;
 use crate::model::databases::DATABASES;
 use crate::model::publication::Publication;
@@ -26,8 +26,10 @@ pub struct Commit {
     replies_wanted: bool,
     /// The steps as a batch. `None` if the branch has no command.
     commands: Option<Commands>,
-    /// Whether the rehearsal has yet to run.
-    needs_rehearsal: bool,
+    /// Set until the rehearsal has run.
+    rehearsal: Option<Rehearsal>,
+    /// The estimate of the rehearsed commands.
+    rehearsed_work: u64,
     /// The results of the steps, if they are known before the commands run, or if the branch has none.
     results: Option<Result<Vec<StepResult>, FailedStep>>,
 }
@@ -37,8 +39,19 @@ pub struct Commit {
 struct Commands {
     execution: BatchExecution,
     /// For each step, the position of its reply. A step can take two commands, and a `SELECT` before them. Empty if
-    /// the replies are in the entry, because the branch has scripts.
+    /// the replies come from the entry, because the branch has scripts, or from the rehearsal.
     positions: Vec<usize>,
+}
+
+impl Commands {
+    fn of(txn: &Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Option<Self> {
+        let (batch, positions) = match txn.script_outcome(succeeded) {
+            Some(outcome) => (outcome.writes.clone(), Vec::new()),
+            None => txn.batch(succeeded)?,
+        };
+        let start = if txn.needs_rehearsal(succeeded) { BatchExecution::rehearsed } else { BatchExecution::checked };
+        Some(Self { execution: start(batch, stamp, reply_policy), positions })
+    }
 }
 
 impl Commit {
@@ -46,29 +59,35 @@ impl Commit {
     ///
     /// With [`ReplyPolicy::Discard`], commands that only read are skipped. Only an atomic transaction has results then.
     pub fn new(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
-        Self {
-            needs_rehearsal: txn.needs_rehearsal(succeeded),
-            ..Self::after_vote(txn, succeeded, stamp, reply_policy)
-        }
-    }
-
-    /// Like [`Self::new`], for a branch that its vote has rehearsed with the same stamp.
-    pub(crate) fn after_vote(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
-        let batch = match txn.script_outcome(succeeded) {
-            Some(outcome) => Some((outcome.writes.clone(), Vec::new())),
-            None => txn.batch(succeeded),
+        let rehearsal = Rehearsal::of(&txn, succeeded);
+        let rehearsed = |rehearsal: &Rehearsal| Commands {
+            execution: BatchExecution::rehearsed(rehearsal.batch().clone(), stamp, reply_policy),
+            positions: Vec::new(),
         };
-        let start = if txn.needs_rehearsal(succeeded) { BatchExecution::rehearsed } else { BatchExecution::checked };
-        let commands =
-            batch.map(|(batch, positions)| Commands { execution: start(batch, stamp, reply_policy), positions });
+        let commands = rehearsal.as_ref().map(rehearsed).or_else(|| Commands::of(&txn, succeeded, stamp, reply_policy));
         // Every replica keeps the results if the transaction has an id.
         let replies_wanted = reply_policy != ReplyPolicy::Discard || txn.aborts_on_error();
-        Self { txn, succeeded, stamp, replies_wanted, commands, needs_rehearsal: false, results: None }
+        Self { txn, succeeded, stamp, replies_wanted, commands, rehearsal, rehearsed_work: 0, results: None }
+    }
+
+    /// Like [`Self::new`], for a branch that its vote has rehearsed with the same stamp. Every replica has the results.
+    pub(crate) fn after_vote(txn: Txn, succeeded: bool, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
+        let commands = Commands::of(&txn, succeeded, stamp, reply_policy);
+        Self {
+            txn,
+            succeeded,
+            stamp,
+            replies_wanted: true,
+            commands,
+            rehearsal: None,
+            rehearsed_work: 0,
+            results: None,
+        }
     }
 
     /// The estimate of the commands, in the unit of [`Budget`].
     pub(crate) fn work(&self) -> u64 {
-        self.commands.as_ref().map_or(0, |commands| commands.execution.work())
+        self.commands.as_ref().map_or(0, |commands| commands.execution.work()).max(self.rehearsed_work)
     }
 
     /// Returns the messages that the branch publishes, in order.
@@ -201,16 +220,17 @@ impl Durable {
     /// Writes the keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, succeeded, stamp, replies_wanted, commands, needs_rehearsal, results } = commit;
+        let Commit { txn, succeeded, stamp, replies_wanted, commands, rehearsal, rehearsed_work, results } = commit;
         self.advance(*stamp);
 
-        if *needs_rehearsal {
+        if let Some(pending) = rehearsal {
+            *rehearsed_work = pending.work(self, stamp.now_ms);
             // A speculation cannot pause.
-            if !budget.spend(|| self.rehearsal_cost(txn, *succeeded, stamp.now_ms)) {
+            if !budget.spend(|| rehearsed_work.saturating_mul(2)) {
                 return false;
             }
-            *needs_rehearsal = false;
-            if results.insert(self.rehearse(txn, *succeeded, *stamp)).is_err() {
+            *results = rehearsal.take().map(|pending| pending.run(self, txn, *stamp));
+            if let Some(Err(_)) = results {
                 return true;
             }
         }

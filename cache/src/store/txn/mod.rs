@@ -22,6 +22,7 @@ use triune_transport::GroupId;
 
 pub use self::commit::Commit;
 pub use self::rehearsal::FailedStep;
+pub(crate) use self::rehearsal::Rehearsal;
 pub use self::scripts::Scripts;
 pub(crate) use self::scripts::SpeculativeResult;
 use crate::model::acl::{Denial, Rules};

@@ -21,48 +21,61 @@ pub enum FailedStep {
 }
 
 impl Txn {
-    /// Whether [`Durable::rehearse`] must precede the branch. The leader has already run one with scripts.
-    pub(crate) fn needs_rehearsal(&self, succeeded: bool) -> bool {
+    /// Whether a [`Rehearsal`] must precede the branch. The leader has already run one with scripts.
+    pub(super) fn needs_rehearsal(&self, succeeded: bool) -> bool {
         self.aborts_on_error()
             && self.script_outcome(succeeded).is_none()
             && self.steps(succeeded).any(|(_, step)| step.is_command())
     }
 
-    /// Whether [`Durable::rehearse`] applies to the branch of a vote. Steps that are not commands need none.
-    pub(crate) fn has_foreseeable_results(&self, succeeded: bool) -> bool {
-        let has_no_steps = self.steps(succeeded).next().is_none();
-        self.needs_rehearsal(succeeded) || self.script_outcome(succeeded).is_some() || has_no_steps
+    /// Returns the results of a branch that needs no rehearsal, if they are known before it runs.
+    pub(crate) fn known_results(&self, succeeded: bool) -> Option<Vec<StepResult>> {
+        let replies = match self.script_outcome(succeeded) {
+            Some(outcome) => outcome.replies.clone(),
+            None => self.steps(succeeded).next().is_none().then(Vec::new)?,
+        };
+        Some(self.results(succeeded, replies))
     }
 }
 
-impl Durable {
-    /// Returns the results that a checked branch will have with this stamp, and changes no key.
+/// The commands of a checked branch, ready to be run speculatively.
+#[derive(Debug)]
+pub(crate) struct Rehearsal {
+    succeeded: bool,
+    batch: Batch,
+    /// The position of each step's reply.
+    positions: Vec<usize>,
+}
+
+impl Rehearsal {
+    /// Returns `None` if the branch needs none.
+    pub(crate) fn of(txn: &Txn, succeeded: bool) -> Option<Self> {
+        let (batch, positions) = txn.needs_rehearsal(succeeded).then(|| txn.batch(succeeded))??;
+        Some(Self { succeeded, batch, positions })
+    }
+
+    pub(super) const fn batch(&self) -> &Batch {
+        &self.batch
+    }
+
+    /// Estimates the commands in the unit of [`Budget`](crate::Budget). Undoing them takes as long again.
+    pub(crate) fn work(&self, durable: &Durable, now_ms: u64) -> u64 {
+        self.batch.estimate(durable.keyspace(), now_ms, u64::MAX)
+    }
+
+    /// Returns the results that the branch will have with this stamp, and changes no key.
     ///
     /// # Errors
     /// For the first step that fails.
-    pub(crate) fn rehearse(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) -> Result<Vec<StepResult>, FailedStep> {
-        let steps = || txn.steps(succeeded).map(|(_, step)| step);
-        let replies = match txn.script_outcome(succeeded) {
-            Some(outcome) => outcome.replies.clone(),
-            None if steps().next().is_none() => Vec::new(),
-            None => {
-                let (batch, positions) = txn.batch_of(steps());
-                let replies = replies_at(self.speculate(Batch { no_touch: true, ..batch }, stamp), &positions);
-                #[cfg(feature = "mutants")]
-                if triune_member::Mutant::HalfCommit.is_injected() {
-                    return Ok(txn.results(succeeded, replies));
-                }
-                steps().zip(&replies).try_for_each(|(step, reply)| step.check_reply(reply))?;
-                replies
-            }
-        };
+    pub(crate) fn run(self, durable: &mut Durable, txn: &Txn, stamp: Stamp) -> Result<Vec<StepResult>, FailedStep> {
+        let Self { succeeded, batch, positions } = self;
+        let replies = replies_at(durable.speculate(Batch { no_touch: true, ..batch }, stamp), &positions);
+        #[cfg(feature = "mutants")]
+        if triune_member::Mutant::HalfCommit.is_injected() {
+            return Ok(txn.results(succeeded, replies));
+        }
+        txn.steps(succeeded).zip(&replies).try_for_each(|((_, step), reply)| step.check_reply(reply))?;
         Ok(txn.results(succeeded, replies))
-    }
-
-    /// Estimates [`Self::rehearse`] in the unit of [`Budget`](crate::Budget). Undoing takes as long as the writes.
-    pub(crate) fn rehearsal_cost(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> u64 {
-        let cost = |(batch, _): (Batch, _)| batch.estimate(self.keyspace(), now_ms, u64::MAX).saturating_mul(2);
-        txn.batch(succeeded).map_or(0, cost)
     }
 }
 

@@ -147,7 +147,9 @@ fn a_full_store_drops_the_oldest_replies_before_it_refuses_an_id() {
     for number in 0..5 {
         assert_eq!(apply(cursors, number, request(&number.to_string(), 1)), Some(true));
         kept.push(String::from_iter(
-            ["0", "1", "2", "3", "4"].into_iter().filter(|id| cursors.replies.get(id).is_some()),
+            ["0", "1", "2", "3", "4"]
+                .into_iter()
+                .filter(|id| matches!(rejection_of(cursors, &request(id, 1)), Some(UsedId::Repeat(_)))),
         ));
     }
     assert_eq!(kept, ["0", "01", "2", "", ""]);

@@ -324,13 +324,10 @@ async fn an_uncommitted_call_does_not_block_settling_and_is_not_skipped() {
     assert_eq!(drain(&mut outbox).await, ["0 KV.DEL slow"]);
 }
 
-#[tokio::test]
-async fn it_warns_if_calls_are_visible_before_a_semi_synchronous_replica_has_them() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_call_is_not_returned_before_a_semi_synchronous_replica_has_it() {
     let server = migrated(&["--log-bin", "--sync-binlog=1", "--rpl-semi-sync-master-timeout=600000"]);
-    for (wait_point, is_unsafe) in [("AFTER_SYNC", false), ("AFTER_COMMIT", true)] {
-        let log = server.dir.join(wait_point);
-        let subscriber = tracing_subscriber::fmt().with_writer(fs::File::create(&log).unwrap()).finish();
-        let _logging = tracing::subscriber::set_default(subscriber);
+    for (wait_point, is_visible) in [("AFTER_SYNC", false), ("AFTER_COMMIT", true)] {
         server.sql(&format!(
             "SET GLOBAL rpl_semi_sync_master_wait_point = {wait_point}, GLOBAL rpl_semi_sync_master_enabled = 1"
         ));
@@ -338,12 +335,19 @@ async fn it_warns_if_calls_are_visible_before_a_semi_synchronous_replica_has_the
         server.wait_until(
             "SELECT COUNT(*) FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync%'",
         );
-        let mut outbox = outbox(&server.url());
-        assert_eq!(read(&mut outbox).await.transactions.len(), usize::from(is_unsafe));
-        assert_eq!(fs::read_to_string(log).unwrap().contains("set rpl_semi_sync_master_wait_point"), is_unsafe);
+        let mut reader = outbox(&server.url());
+        let reading = tokio::spawn(async move { read(&mut reader).await.transactions.len() });
+        if is_visible {
+            server.wait_until(
+                "SELECT COUNT(*) = 2 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync%'",
+            );
+            assert!(!reading.is_finished());
+            server.sql("SET GLOBAL rpl_semi_sync_master_enabled = 0");
+        }
+        assert_eq!(reading.await.unwrap(), usize::from(is_visible));
         server.sql("SET GLOBAL rpl_semi_sync_master_enabled = 0");
         assert!(committing.wait().unwrap().success());
-        assert_eq!(drain(&mut outbox).await, ["0 KV.DEL a"]);
+        assert_eq!(drain(&mut outbox(&server.url())).await, ["0 KV.DEL a"]);
     }
 }
 

@@ -36,6 +36,7 @@ def test_unit_test_sees_its_pending_calls(app):
     ]
     for call, columns in zip(calls, expected, strict=True):
         assert {name: call.get(name) for name in columns} == columns
+    assert calls[0]["args"] == ["orders", "42", "payé", "HEADER", "type", "Paid"]
     assert app.sql.execute(pending).fetchall() == []
 
 

@@ -80,10 +80,11 @@ BEGIN
 END $$;
 
 -- The calls of the current transaction, for an application's tests. It also shows the keys of tracked rows that the
--- role has changed, even if it may not select their columns.
+-- role has changed, even if it may not select their columns. A record comes without its identity, which no test can predict.
 CREATE OR REPLACE VIEW triune.pending WITH (security_barrier) AS
 SELECT row_number() OVER (ORDER BY c.n) AS n, db::integer AS database, decoded.*
-FROM triune.calls AS c, triune.decode_call(c.args) AS decoded
+FROM triune.calls AS c,
+    triune.decode_call(CASE WHEN c.args[1] = 'MQ.PRODUCE' THEN pg_catalog.trim_array(c.args, 2) ELSE c.args END) AS decoded
 WHERE txn = triune.first_txn_of(pg_catalog.pg_current_xact_id_if_assigned()) | triune.server_tag() ORDER BY c.n;
 
 CREATE OR REPLACE VIEW triune.rejected_calls AS

@@ -189,7 +189,7 @@ impl SpanningClients {
         }
         if request.has_id {
             let id = token.to_string();
-            transaction.push::<CursorTxn>(Branch::Success, CursorStep::new(id.clone(), Some(u64::MAX), None));
+            transaction.push::<CursorTxn>(Branch::Success, CursorStep::new(id.clone(), Some(1), Some(u64::MAX)));
             let mut once = Once::without_ids();
             once.ids.push(id);
             transaction.part::<CursorTxn>().once = Some(Box::new(once));

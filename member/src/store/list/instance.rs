@@ -95,7 +95,14 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn before_entry(&mut self);
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure>;
-    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply>;
+    fn execute(
+        &mut self,
+        outbox: &mut Outbox,
+        origin: &Origin,
+        op: Op,
+        branch: Branch,
+        wants_reply: bool,
+    ) -> Outcome<Reply>;
     fn encode_reply(&self, reply: &Reply, bytes_max: usize) -> Option<Bytes>;
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply>;
     fn awaits_input(&self) -> bool;
@@ -152,7 +159,7 @@ impl<E: Engine> Instance for E {
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
         let step = outbox.run(|cx| (E::CAPABILITIES.apply)(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
-        Ok(wrap_wanted_reply::<E>(origin, step))
+        Ok(wrap_wanted_reply::<E>(origin.ticket.is_some(), step))
     }
 
     fn before_entry(&mut self) {
@@ -167,8 +174,16 @@ impl<E: Engine> Instance for E {
         (E::CAPABILITIES.check)(self, origin, op.get().expect(WRONG_TYPE), branch)
     }
 
-    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch)).map(wrap_reply::<E>)
+    fn execute(
+        &mut self,
+        outbox: &mut Outbox,
+        origin: &Origin,
+        op: Op,
+        branch: Branch,
+        wants_reply: bool,
+    ) -> Outcome<Reply> {
+        let step = outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch))?;
+        Ok(wrap_wanted_reply::<E>(wants_reply, step))
     }
 
     fn encode_reply(&self, reply: &Reply, bytes_max: usize) -> Option<Bytes> {
@@ -308,10 +323,10 @@ impl<E: Engine> Instance for E {
     }
 }
 
-/// Like [`wrap_reply`], but a response for which no client waits here becomes `()`, which needs no allocation.
-fn wrap_wanted_reply<E: Engine>(origin: &Origin, step: Step<E::Reply>) -> Step<Reply> {
+/// Like [`wrap_reply`], but a response that is not wanted here becomes `()`, which needs no allocation.
+fn wrap_wanted_reply<E: Engine>(is_wanted: bool, step: Step<E::Reply>) -> Step<Reply> {
     match step {
-        Step::Done(_) if origin.ticket.is_none() => Step::Done(Reply::of(())),
+        Step::Done(_) if !is_wanted => Step::Done(Reply::of(())),
         step => wrap_reply::<E>(step),
     }
 }

@@ -127,8 +127,15 @@ impl Stores {
         Ok(branch)
     }
 
-    pub(crate) fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
-        self.find_mut(op.store())?.execute(outbox, origin, op, branch)
+    pub(crate) fn execute(
+        &mut self,
+        outbox: &mut Outbox,
+        origin: &Origin,
+        op: Op,
+        branch: Branch,
+        wants_reply: bool,
+    ) -> Outcome<Reply> {
+        self.find_mut(op.store())?.execute(outbox, origin, op, branch, wants_reply)
     }
 
     /// Encodes replies, each of which comes with the ID of its store. Returns `None` if one cannot be kept.

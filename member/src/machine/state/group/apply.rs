@@ -56,6 +56,8 @@ struct Transaction {
     rest: std::vec::IntoIter<Op>,
     /// The replies so far, each with the ID of its store.
     replies: Vec<(u32, Reply)>,
+    /// Whether a client waits at this member, or an operation keeps the replies.
+    wants_replies: bool,
 }
 
 impl Group {
@@ -227,12 +229,14 @@ impl Group {
                 entry.store = op.store();
                 self.stores.apply(&mut self.outbox, &entry.origin, op)
             }
-            Ops::All(ops) => {
+            Ops::All(mut ops) => {
                 let branch = self.stores.decide(&entry.origin, &ops)?;
                 let replies = Vec::with_capacity(ops.len());
+                let wants_replies =
+                    entry.origin.ticket.is_some() || ops.iter_mut().any(|op| op.keeps_replies().is_some());
                 let mut rest = ops.into_iter();
                 let first = rest.next().expect("a decoded entry has an operation");
-                entry.transaction = Some(Transaction { branch, rest, replies });
+                entry.transaction = Some(Transaction { branch, rest, replies, wants_replies });
                 self.execute_part(entry, first)
             }
         }
@@ -240,12 +244,13 @@ impl Group {
 
     /// Runs the next operation of an entry that has several.
     fn execute_part(&mut self, entry: &mut RunningEntry, mut op: Op) -> Outcome<Reply> {
-        let Transaction { branch, replies, .. } = entry.transaction.as_ref().expect("the entry is a transaction");
+        let Transaction { branch, replies, wants_replies, .. } =
+            entry.transaction.as_ref().expect("the entry is a transaction");
         if let Some(kept) = op.keeps_replies() {
             *kept = self.stores.keep(replies);
         }
         entry.store = op.store();
-        self.stores.execute(&mut self.outbox, &entry.origin, op, *branch)
+        self.stores.execute(&mut self.outbox, &entry.origin, op, *branch, *wants_replies)
     }
 
     /// Handles the outcome of one operation and runs the remaining ones, until the entry is done or paused.
@@ -256,7 +261,7 @@ impl Group {
         mut outcome: Outcome<Reply>,
     ) -> Result<(), Fatal> {
         let is_read = matches!(outcome, Ok(Step::Reading));
-        // `None` means that the store responds later.
+        // `None` means that the store responds later, or that no client waits here.
         let result = loop {
             match (outcome, &mut entry.transaction) {
                 (Err(Failure::Store(error)), _) => return Err(Fatal::of_store(&error, self.id)),
@@ -267,13 +272,13 @@ impl Group {
                 (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
                 (Ok(Step::Deferred | Step::Reading), None) => break None,
                 (Err(Failure::Rejected(rejection)), None) => break Some(Err(rejection)),
-                (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies })) => {
+                (Ok(Step::Done(reply)), Some(Transaction { branch, rest, replies, .. })) => {
                     replies.push((entry.store, reply));
                     let Some(op) = rest.next() else {
-                        break Some(Ok(Reply::Commit {
-                            succeeded: branch.is_success(),
-                            replies: replies.drain(..).map(|(_, reply)| reply).collect(),
-                        }));
+                        let replies = replies.drain(..).map(|(_, reply)| reply);
+                        let reply =
+                            |_| Ok(Reply::Commit { succeeded: branch.is_success(), replies: replies.collect() });
+                        break entry.origin.ticket.map(reply);
                     };
                     outcome = self.execute_part(&mut entry, op);
                 }

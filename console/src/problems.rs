@@ -511,6 +511,12 @@ pub(crate) fn failure(name: &str, what: &str) -> Problem {
     warning(name, alert, what, "This happened in the last two minutes. See the member's log for details.")
 }
 
+pub(crate) fn open_import(name: &str) -> Problem {
+    let advice = "Its keys do not expire until it does. If it has ended, run it again, or keep what it has copied and \
+                  restore the TTLs with `triune import redis --restore-ttls`.";
+    warning(name, Alert::BackgroundWorkFailing, "An import from Redis has not cut over", advice)
+}
+
 fn warning(name: &str, alert: Alert, text: &str, advice: &str) -> Problem {
     Problem {
         alert: alert.name().into(),

@@ -119,7 +119,8 @@ impl Recorder {
             self.read_timers(started.elapsed());
 
             let (status, groups, start) =
-                join3(self.member_client.status(), self.placed_groups(), self.start_checker.check()).await;
+                join3(self.member_client.status(), self.placed_groups(), self.start_checker.check(&self.member_client))
+                    .await;
             if let Some((_, status)) = &status {
                 self.cluster_name.lock().clone_from(&status.cluster_name);
                 self.trends.lock().add(Sample {
@@ -175,7 +176,8 @@ impl Recorder {
         // without their results, before the poll times out after a second.
         let calls =
             join3(self.member_client.status(), self.member_client.execute(calls::groups()), self.placed_groups());
-        let (responses, start) = join(tokio::time::timeout(RESPONSE_TIMEOUT, calls), self.start_checker.check()).await;
+        let (responses, start) =
+            join(tokio::time::timeout(RESPONSE_TIMEOUT, calls), self.start_checker.check(&self.member_client)).await;
         let (status, hosted, groups) = match responses {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
@@ -261,6 +263,9 @@ impl Recorder {
             .extend(self.member_client.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
         problems.extend(self.disk.archive().iter().flat_map(|status| problems::of_archive(&self.name, status)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
+        if status.is_some_and(|status| self.cache.has_open_import(status)) {
+            problems.push(problems::open_import(&self.name));
+        }
         problems.extend(self.backlog_problems.lock().iter().cloned());
 
         let topology = self.member_client.topology().borrow().clone();

@@ -1,10 +1,11 @@
-//! Reads the files that the member's next start needs.
+//! Reads the files that the member's next start needs, and tries its certificates on its peers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use triune_listener::tls::Certificates;
+use triune_member::MemberClient;
 
 use crate::blocking::blocking;
 use crate::problems::StartCheck;
@@ -29,24 +30,41 @@ impl StartChecker {
     /// Reads the files now, because a script may ask for the status right after it has replaced them.
     ///
     /// A busy machine can be too slow for that, so an earlier result serves for a few seconds. Returns `None` after that.
-    pub(crate) async fn check(&self) -> Option<StartCheck> {
-        _ = tokio::time::timeout(WAIT_MAX, self.read()).await;
+    pub(crate) async fn check(&self, member_client: &MemberClient) -> Option<StartCheck> {
+        _ = tokio::time::timeout(WAIT_MAX, self.read(peer_addrs(member_client))).await;
         let (check, read_at) = &*self.latest.lock();
         (read_at.elapsed() < AGE_MAX).then(|| check.clone())
     }
 
-    async fn read(&self) {
+    async fn read(&self, peers: Vec<String>) {
         let turn = Arc::clone(&self.turn).lock_owned().await;
         let certificates = Arc::clone(&self.certificates);
         let files = Arc::clone(&self.files);
         let latest = Arc::clone(&self.latest);
-        blocking(move || {
+        // In a task, so that a check which outlasts its caller still leaves its result.
+        let _cancelled = tokio::spawn(async move {
             let _turn = turn;
-            let check = StartCheck { certificate_error: certificates.error_of_files(), unusable: files.unusable() };
+            let of_peers = certificates.error_with_peers(&peers).await;
+            let read = move || StartCheck {
+                certificate_error: certificates.error_of_files().or(of_peers),
+                unusable: files.unusable(),
+            };
+            let check = blocking(read).await;
             *latest.lock() = (check, Instant::now());
         })
         .await;
     }
+}
+
+fn peer_addrs(member_client: &MemberClient) -> Vec<String> {
+    let topology = member_client.topology();
+    let topology = topology.borrow();
+    topology
+        .members
+        .iter()
+        .filter(|member| member.node() != topology.node)
+        .map(|member| member.peer_addr.clone())
+        .collect()
 }
 
 /// A status poll times out after a second.

@@ -23,6 +23,7 @@ use triune_member::{ClientStream, Pulse};
 
 use crate::client::{Client, User};
 use crate::connections::ConnectionLimit;
+use crate::http::Probes;
 use crate::tls::{PortTls, common_name};
 
 /// A listening port with a connection limit.
@@ -31,6 +32,7 @@ pub struct Acceptor {
     listener: TcpListener,
     limit: ConnectionLimit,
     tls: Option<Arc<PortTls>>,
+    probes: Option<Probes>,
     pulse: Pulse,
     /// When an idle port renews its pulse. A timeout would start again whenever a caller drops `accept`.
     renew_at: Instant,
@@ -43,6 +45,7 @@ pub struct Connection {
     socket: TcpStream,
     client: Client,
     tls: Option<Arc<PortTls>>,
+    probes: Option<Probes>,
     /// Fires if a newer connection replaces this one before it has logged in.
     replaced: AbortRegistration,
 }
@@ -51,15 +54,18 @@ impl Connection {
     /// Completes the TLS handshake if the port has one, then runs `handle`. Both count against the limit, and
     /// are dropped if the connection is replaced before it has logged in.
     pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(ClientStream, Client) -> F) {
-        let Self { socket, mut client, tls, replaced } = self;
+        let Self { socket, mut client, tls, probes, replaced } = self;
         // The handler may drop its client early, but the socket counts against the limit until the end.
         let _slot = client.slot.clone();
         let serving = async {
-            let stream = match tls {
-                Some(tls) => tls.accept(socket, client.remote).await,
+            let stream = match &tls {
+                Some(tls) => tls.accept(socket, client.remote, probes.is_some()).await,
                 None => Some(socket.into()),
             };
             let Some(stream) = stream else { return };
+            if let Some(probes) = probes.filter(|_| tls.is_some_and(|tls| tls.lacks_certificate(&stream))) {
+                return Box::pin(probes.serve(stream)).await;
+            }
             if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
                 client.user = User::Certificate(name.into());
             }
@@ -76,7 +82,14 @@ impl Acceptor {
     /// Wraps a bound port. The health checks learn through `pulse` whether it serves.
     #[must_use]
     pub fn new(listener: TcpListener, limit: ConnectionLimit, tls: Option<Arc<PortTls>>, pulse: Pulse) -> Self {
-        Self { listener, limit, tls, pulse, renew_at: Instant::now(), warned_at: None }
+        Self { listener, limit, tls, probes: None, pulse, renew_at: Instant::now(), warned_at: None }
+    }
+
+    /// Serves the health checks among `routes` even to a client that lacks a required certificate. Such a client never
+    /// reaches the port's handler.
+    #[must_use]
+    pub fn with_probes(self, routes: axum::Router) -> Self {
+        Self { probes: Some(Probes::new(routes)), ..self }
     }
 
     /// Moves the port to the runtime of the calling task.
@@ -161,7 +174,7 @@ impl Acceptor {
         // Redis's `BLPOP`, it would also take an element that is then lost.
         let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
         let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, slot };
-        Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), replaced }))
+        Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), probes: self.probes.clone(), replaced }))
     }
 
     fn warn(&mut self, reason: &str) {

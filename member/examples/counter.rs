@@ -15,8 +15,8 @@ use prost::bytes::Bytes;
 use triune_member::host::LocalCluster;
 use triune_member::storage::{Index, OrderedStore, StoreBatch, Table};
 use triune_member::store::{
-    Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload,
-    Properties, Setup, StateError, Step, Ticket, Weight,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload, Properties, Setup,
+    StateError, Step, Ticket, Weight,
 };
 
 /// The only write. This is what goes into the log.
@@ -55,7 +55,6 @@ impl Engine for Counter {
     type Stored = u64;
 
     const PROPERTIES: Properties = Properties::new(&[TABLE]);
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<u64, StateError> {
         u64::decode(rows.get(TABLE, b"sum")?.unwrap_or_default()).map_err(StateError::invalid)

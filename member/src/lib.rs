@@ -89,7 +89,8 @@ pub use error::BoxError;
 pub use handle::error::{DecodeError, Error, ErrorKind};
 pub use handle::{
     CallBuilder, CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PendingCall,
-    PlainHandle, Port, PortError, Pulse, Stages, Stopwatch, Topology, View, Watchdog, calls, clock,
+    PlainHandle, Port, PortError, Pulse, Reader, Reservation, ResponsePool, ResponseTooLarge, Stages, Stopwatch,
+    Topology, View, Watchdog, calls, clock,
 };
 pub use machine::protocols::{ProtocolKind, Protocols};
 #[cfg(feature = "mutants")]

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-/// A broken rule of [placement](crate::placement), or of the transactions across groups.
+/// A broken rule of [placement](crate::placement), of the transactions across groups, or of the clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
     /// A replica votes under its disk's ID. After it was erased, it returns without its promises, and as an initial
@@ -15,6 +15,8 @@ pub enum Mutant {
     DecisionForgottenEarly,
     /// The cache's part of a transaction commits although one of its commands fails.
     HalfCommit,
+    /// A member adopts the latest log time that any peer reports.
+    FastestClockWins,
 }
 
 impl Mutant {

@@ -52,6 +52,8 @@ mod encryption;
 mod log_level;
 mod permissions;
 #[cfg(feature = "cli")]
+mod printable;
+#[cfg(feature = "cli")]
 mod progress;
 mod run;
 #[cfg(feature = "cli")]

@@ -261,5 +261,3 @@ const SPACES: [Space; 7] = [
     Space { option: "cursor", key: ".triune/cursor/", has_patterns: false },
     Space { option: "kv", key: "", has_patterns: false },
 ];
-/// The roles for the metrics and the audit log. The member knows them by name, but they must exist to be granted.
-pub(crate) const BUILT_IN_ROLES: [&str; 2] = ["monitor", "auditor"];

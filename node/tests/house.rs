@@ -291,34 +291,3 @@ fn the_machines_of_the_member_meet_only_in_their_queues() {
     let is_machine = |module: &str| ["machine/replicator", "machine/state", "machine/frontend"].contains(&module);
     assert_eq!(edges("member").iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
 }
-
-/// The member never calls an optional trait that a store implements without declaring it.
-#[test]
-fn stores_declare_each_optional_trait_that_they_implement() {
-    let traits = [
-        ("Admission", "admission"),
-        ("Permissions", "permissions"),
-        ("Preconditions", "preconditions"),
-        ("Resumable", "resumable"),
-        ("LocalWork", "local_work"),
-        ("Persistence", "persistence"),
-        ("Resources", "resources"),
-        ("Diagnostics", "diagnostics"),
-        ("Revisioned", "revisioned"),
-        ("MultiGroup", "multi_group"),
-        ("LeaderState", "leader_state"),
-    ];
-    for name in CRATES {
-        let mut files = Vec::new();
-        sources(&root().join(name).join("src"), &mut files);
-        let texts = Vec::from_iter(files.iter().map(|file| fs::read_to_string(file).unwrap()));
-        let lines = Vec::from_iter(texts.iter().flat_map(|text| text.lines()).filter(|line| !line.contains("//")));
-        for (optional, method) in traits {
-            let header = format!(" {optional} for ");
-            let call = format!(".with_{method}()");
-            let implemented = lines.iter().filter(|line| line.starts_with("impl") && line.contains(&header)).count();
-            let declared = lines.iter().filter(|line| line.contains(&call)).count();
-            assert_eq!(implemented, declared, "the stores of {name} that implement and that declare {optional}");
-        }
-    }
-}

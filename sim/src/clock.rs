@@ -1,7 +1,7 @@
 //! The clocks of a simulated node.
 //!
 //! The simulation has one true time, that of its event queue. Each node has a monotonic clock with its own offset and
-//! drift, and a wall clock that may jump.
+//! drift, and a wall clock. Both may jump, and the monotonic clock may be frozen while its node is paused.
 //!
 //! 1. A node's monotonic clock never goes back, whatever is done to its drift.
 //! 2. `true_time_of(now_at(t)) <= t`. A timer for a local deadline fires at the first true instant at which the local
@@ -77,6 +77,13 @@ impl Clock {
             wall_origin_ms: self.wall_origin_ms,
         };
         debug_assert_eq!(self.now_at(t), local);
+    }
+
+    /// Makes the monotonic clock show `local` at true time `t`. That is a jump if it is ahead, and the end of a freeze if it
+    /// is what the clock showed when it was last read. Timers must be set again with [`Clock::true_time_of`].
+    pub const fn set(&mut self, t: Nanos, local: Nanos) {
+        self.base_true = t;
+        self.base_local = local;
     }
 
     /// Returns the wall-clock time at true time `t`, as Unix time in ms.

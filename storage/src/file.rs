@@ -13,13 +13,14 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::direct::{self, BlockFile};
 use crate::freeing::{self, FreeQueue, FreeThread, Hold};
 use crate::headroom::Headroom;
+use crate::private::{DIR_MODE, FILE_MODE, restrict_existing};
 use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout, os};
 
 /// A data directory on the real disk, locked until this value is dropped.
@@ -59,7 +60,7 @@ pub enum LockError {
 fn create_root(root: &Path) -> io::Result<()> {
     let root = std::path::absolute(root)?;
     let missing = root.ancestors().take_while(|dir| !dir.exists()).count();
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+    std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(&root)?;
     for parent in root.ancestors().skip(1).take(missing) {
         File::open(parent)?.sync_all()?;
     }
@@ -76,7 +77,7 @@ fn reserve_headroom(root: &Path, file: File) -> Headroom {
 }
 
 impl FileDisk {
-    /// Locks `root`. If it is missing, creates it with access for its owner only.
+    /// Locks `root`, and creates it if it is missing. Only the owner has access to the data, also to what exists already.
     ///
     /// # Errors
     /// [`LockError::InUse`] if another process holds the lock. A lock is released when its process exits.
@@ -88,7 +89,7 @@ impl FileDisk {
             tracing::warn!(%error, dir = shown, "cannot disable copy-on-write, which a full disk needs; run `chattr +C`");
         }
         let path = root.join(layout::LOCK);
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
+        let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(FILE_MODE).open(&path);
         let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
         // `freeing.rs` would take every file for a removed one.
         if lock.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
@@ -97,6 +98,7 @@ impl FileDisk {
         }
         match lock.try_lock() {
             Ok(()) => {
+                restrict_existing(&root).map_err(|e| disk_error(&shown, "restrict the permissions", &e))?;
                 // Nothing has been written yet, so an error here cannot be that of a lost write.
                 let can_write_back = os::sync_file_range(&lock, 0, 1).is_ok();
                 let headroom = reserve_headroom(&root, lock);
@@ -147,7 +149,7 @@ impl FileDisk {
 impl Disk for FileDisk {
     fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn DiskFile>, DiskError> {
         let mut options = OpenOptions::new();
-        options.read(true);
+        options.read(true).mode(FILE_MODE);
         match mode {
             OpenMode::Read => &mut options,
             OpenMode::Write => options.write(true),
@@ -180,7 +182,7 @@ impl Disk for FileDisk {
     }
 
     fn create_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        let create = || std::fs::create_dir_all(self.full_path(dir));
+        let create = || std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(self.full_path(dir));
         self.freeing.retry_while_full(create).map_err(|e| disk_error(dir, "create directory", &e))
     }
 

@@ -53,6 +53,13 @@ pub const SHARED_STATE: &str = "groups/shared";
 /// The file with the time of the last purge of deleted data.
 pub const PURGED: &str = "groups/purged";
 
+/// Whether a member has created the file or directory with this name at the top of its data directory.
+pub(crate) fn is_own(name: &str) -> bool {
+    let names = [LOCK, DEV_MARKER, STANDBY, IDENTITY, WAL, GROUPS, MQ, "restored", "spool", "rehearsal"];
+    names.contains(&name.strip_suffix(".new").unwrap_or(name))
+        || [RETIRED, "fenced-", "archived-"].iter().any(|prefix| name.starts_with(prefix))
+}
+
 /// The store file that a snapshot of group `id` is written to.
 pub fn group_successor(id: u32) -> String {
     format!("{GROUPS}/{id}/state.new")

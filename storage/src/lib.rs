@@ -87,6 +87,7 @@ mod lsm;
 mod mem;
 #[cfg(feature = "file")]
 mod os;
+mod private;
 #[cfg(feature = "redb")]
 mod redb_store;
 mod state_file;

@@ -109,6 +109,7 @@ async def test_token_size(cluster):
         f"--oidc-issuer={issuer.url}",
         "--oidc-audience=triune",
         "--oidc-roles-claim=groups",
+        "--oidc-role-prefix=",
         "--oidc-allow-root=true",
     ]
     start_with_root(cluster, *flags)

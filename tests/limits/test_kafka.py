@@ -108,8 +108,7 @@ def test_unsent_fetch_responses(single):
     clients = [broker.another() for _ in range(16)]
     for client in clients:
         client.send(request)
-    await_usage(single, 0, "kafka.fetch_responses_bytes_max", 255 * MIB)
-    assert len(broker.call(request).responses[0].partitions[0].records) == len(records)
+    await_usage(single, 0, "node.response_bytes_max", 255 * MIB)
     for client in clients:
         assert len(client.receive().responses[0].partitions[0].records) == 16 * len(records)
 

@@ -137,6 +137,7 @@ impl DurableCall {
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
             // Any linearizable read waits until this member has caught up. The content of the response is not used.
             DurableRequest::CatchUp => Call::read::<CacheStore>(Query::Ownership),
+            DurableRequest::Confirm => Call::read_with::<CacheStore>(Query::Ownership, Consistency::Leased),
             DurableRequest::Stats => Call::read_local::<CacheStore>(Query::Stats),
             DurableRequest::Txn(call) => return (durable, call.into_call(group)),
             DurableRequest::InTerm(..) => unreachable!("a request has one term"),

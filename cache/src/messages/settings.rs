@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use triune_transport::{Nanos, NodeId};
 
 use crate::model::keyspace::STREAM_NODE_ENTRIES;
+use crate::model::resp::BULK_BYTES_MAX;
 use crate::store::durable::RequestLimit;
 use crate::{EventClasses, Policy};
 
@@ -51,15 +52,22 @@ pub struct Capacities {
     pub script_bytes: usize,
     /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
     pub tracking_bytes: usize,
+    /// The replies to one batch of commands. Further reads get an error. Default 512 MiB.
+    pub reply_bytes: usize,
 }
 
 impl Capacities {
     pub(crate) const SCRIPT_BYTES_DEFAULT: usize = 32 << 20;
+
+    /// See [`Batch::reply_mib_max`](crate::Batch::reply_mib_max).
+    pub(crate) fn reply_mib_max(&self) -> Option<u32> {
+        (self.reply_bytes < BULK_BYTES_MAX).then_some((self.reply_bytes >> 20) as u32)
+    }
 }
 
 impl Default for Capacities {
     fn default() -> Self {
-        Self { script_bytes: Self::SCRIPT_BYTES_DEFAULT, tracking_bytes: 256 << 20 }
+        Self { script_bytes: Self::SCRIPT_BYTES_DEFAULT, tracking_bytes: 256 << 20, reply_bytes: BULK_BYTES_MAX }
     }
 }
 

@@ -191,6 +191,8 @@ pub enum DurableRequest {
     Step(Step),
     /// Wait until this member has applied all that is committed, then respond with [`StepResult::Done`].
     CatchUp,
+    /// Like `CatchUp`, but a lease may replace the round of messages if the operator has chosen that.
+    Confirm,
     /// Make this call of a transaction's coordinator.
     Txn(Box<TxnCall>),
     /// Make the request only if this member still leads in this term, and never pass it on to a later leader. For example,

@@ -8,6 +8,7 @@
 
 use super::Error;
 use super::connection::Connection;
+use crate::model::deadlines::IMPORT_SHIFT_MS as SHIFT_MS;
 use crate::model::resp::{Reply, encode_request};
 
 /// Shifts deadlines. The default shifts nothing, as for the import of a file.
@@ -23,6 +24,11 @@ pub(super) struct ExpiryPause {
 impl ExpiryPause {
     pub(super) fn on() -> Self {
         Self { is_on: true, ..Self::default() }
+    }
+
+    /// Stands for the pause of an import that has ended without a [`Self::release`].
+    pub(super) const fn abandoned() -> Self {
+        Self { is_on: true, has_keys: true, has_fields: true }
     }
 
     /// Returns the argument to send for the time of a key, which is in units of `unit_ms`.
@@ -122,6 +128,3 @@ fn call_all<'a>(triune: &mut Connection, requests: impl Iterator<Item = Vec<&'a 
     triune.write(&batch)?;
     keys.into_iter().map(|key| triune.expect(key)).collect()
 }
-
-/// About 539 years, in whole seconds. Twice this is below 2⁴⁶, the latest deadline of a field.
-const SHIFT_MS: i64 = 17_000_000_000_000;

@@ -140,6 +140,19 @@ impl Import {
         }
     }
 
+    /// Gives the keys of all databases their true deadlines, after an import has ended without switching over.
+    ///
+    /// # Errors
+    /// If Triune fails. It is safe to retry.
+    pub fn restore_deadlines(&self) -> Result<(), Error> {
+        let mut triune = Connection::open_triune(&self.triune)?;
+        for database in 0..DATABASES {
+            triune.select(database)?;
+            ExpiryPause::abandoned().release(&mut triune, &mut || {})?;
+        }
+        Ok(())
+    }
+
     /// Connects to Triune, and learns which databases have keys.
     fn begin<'a>(
         &'a self,

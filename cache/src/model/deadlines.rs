@@ -90,6 +90,13 @@ impl Deadlines {
         time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
     }
 
+    /// Whether a deadline looks like one that an import has shifted. One that a client chose, such as 1,000 years, does not.
+    pub(crate) fn has_shifted(&self, now_ms: u64) -> bool {
+        const TEN_YEARS_MS: u64 = 3_650 * 86_400_000;
+        let shifted = ABSOLUTE | (self.wall_time_ms(now_ms) + IMPORT_SHIFT_MS.cast_unsigned());
+        self.within(shifted - TEN_YEARS_MS..shifted + TEN_YEARS_MS).next().is_some()
+    }
+
     /// The time from which a key has expired.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         self.earliest().map(|(deadline, ..)| self.resolve(deadline) + 1)
@@ -172,3 +179,7 @@ pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): In
         tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
     (table, place.expect("every deadline belongs to an item"))
 }
+
+/// What an import adds to each deadline until its cutover: about 539 years, in whole seconds. Twice this is below 2⁴⁶, the
+/// latest deadline of a field.
+pub(crate) const IMPORT_SHIFT_MS: i64 = 17_000_000_000_000;

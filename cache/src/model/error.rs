@@ -22,7 +22,6 @@ impl Error {
     pub(crate) const TOO_MUCH_WORK: Self = Self::new(
         "LIMIT the request would block the log for too long and was not run; split it, or raise --cache-work-max",
     );
-    pub(crate) const REPLY_TOO_LARGE: Self = Self::new("LIMIT the reply exceeds 512 MiB");
     /// The command does not apply to the type of the key's value.
     pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
@@ -49,6 +48,10 @@ impl Error {
     /// The reply to a request with a wrong number of arguments.
     pub(crate) fn arity(command: &str) -> Self {
         format!("ERR wrong number of arguments for '{command}' command").into()
+    }
+
+    pub(crate) fn reply_too_large(bytes_max: usize) -> Self {
+        format!("LIMIT the reply exceeds {} MiB", bytes_max >> 20).into()
     }
 }
 

@@ -20,7 +20,7 @@
 pub(crate) mod acl;
 pub(crate) mod command;
 pub(crate) mod databases;
-mod deadlines;
+pub(crate) mod deadlines;
 pub(crate) mod error;
 pub(crate) mod families;
 pub(crate) mod fill;

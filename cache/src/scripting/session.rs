@@ -142,6 +142,11 @@ impl<'a> Session<'a> {
         match (command.name, args) {
             _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
             _ if command.may_change_keyspace() && !self.may_write => out.error(Error::OOM),
+            // The replicas repeat a write with the default limit, so only a read can have a lower one.
+            _ if command.is_data() && !command.may_change_keyspace() => {
+                let out = &mut out.reborrow().with_bytes_max(self.batch.reply_bytes_max());
+                self.workspace.execute(call, self.origin, out);
+            }
             _ if command.is_data() => self.workspace.execute(call, self.origin, out),
             ("select", [_, index]) => self.select(index, out),
             ("ping", [_]) => out.simple("PONG"),

@@ -7,10 +7,7 @@ use triune_cache::internal::txn::Txn;
 use triune_cache::internal::{Batch, End};
 use triune_cache::testing::{Draft, Interruption};
 use triune_member::api::CommandId;
-use triune_member::store::{
-    Context, Effect, Engine as _, Job, LeaderState as _, LocalWork as _, Origin, Preconditions as _, Setup, Step,
-    Ticket,
-};
+use triune_member::store::{Context, Effect, Engine as _, Job, Origin, Setup, Step, Ticket};
 use triune_storage::{Epoch, Index, MemStore, OrderedStore, StoreBatch};
 use triune_transport::{GroupId, Nanos};
 

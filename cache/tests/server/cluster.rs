@@ -28,6 +28,8 @@ pub(crate) struct Cluster {
     pub(crate) log: Log,
     /// Whether the test serves the requests to the log itself. They then stay in `effects`.
     pub(crate) holds_log: bool,
+    /// Whether a leader's reads of its own term wait in `effects`, as they do without a quorum.
+    pub(crate) holds_confirmations: bool,
     /// Sender, receiver and frame.
     pub(crate) frames: VecDeque<(usize, usize, Bytes)>,
     /// Effects other than frames and wake-ups.
@@ -116,6 +118,7 @@ impl Cluster {
             leader: 0,
             log: Log::default(),
             holds_log: false,
+            holds_confirmations: false,
             frames: VecDeque::new(),
             effects: Vec::new(),
         };
@@ -297,6 +300,9 @@ impl Cluster {
                 }),
                 // The tests grant and revoke the leases themselves.
                 Effect::Lease(_) => self.nodes[index].lease_requests += 1,
+                Effect::Durable(call, _, DurableRequest::Confirm) if !self.holds_confirmations => {
+                    self.step(index, Input::Durable(call, DurableResult::Step(StepResult::Done)));
+                }
                 // Every leader counts as the first. `slots/` tests how one leader follows another.
                 Effect::Durable(call, _, DurableRequest::InTerm(_, request))
                     if matches!(*request, DurableRequest::Step(Step::RegisterLeader(_))) =>

@@ -18,13 +18,17 @@ mod topics;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::FromRef;
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{FromRef, Request, State};
 use axum::http::header;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use maud::PreEscaped;
 use triune_cache::internal::service::CacheService;
+use triune_listener::http::{ReservedBody, client};
 use triune_listener::login::Logins;
+use triune_member::ResponsePool;
 use triune_mq::internal::api::Inspector;
 use triune_txn::source::Sources;
 
@@ -54,22 +58,24 @@ impl FromRef<Site> for Logins {
 pub(crate) fn routes(site: Site) -> Router {
     let file = |kind: &'static str, text: &'static str| get(async move || ([(header::CONTENT_TYPE, kind)], text));
     Router::new()
+        .route("/topic", get(topic::topic))
+        .route("/search", get(search::search))
+        .route("/keys", get(keys::keys))
+        .route("/cache", get(cache::cache))
+        .route("/audit", get(audit::audit))
+        // The pages below show no user data. They must open even while the memory for responses is used up.
+        .route_layer(from_fn_with_state(site.logins.member_client().responses().clone(), reserve_memory))
         .route("/", get(overview))
         // The link of the first tab. `./` would not work in a nested router, where axum has no route with a final slash.
         .route("/cluster", get(overview))
         .route("/placement", get(groups::groups))
         .route("/topics", get(topics::topics))
-        .route("/topic", get(topic::topic))
         .route("/topic-activity", get(topic::activity))
-        .route("/search", get(search::search))
         .route("/consumer-groups", get(consumer_groups::list))
         .route("/consumer-group", get(consumer_groups::one))
-        .route("/keys", get(keys::keys))
-        .route("/cache", get(cache::cache))
         .route("/sources", get(sources::sources))
         .route("/clients", get(clients::clients))
         .route("/slow", get(slow::slow))
-        .route("/audit", get(audit::audit))
         .route("/console.css", file("text/css", include_str!("assets/console.css")))
         .route("/live.js", file("text/javascript", include_str!("assets/live.js")))
         .route("/plots.js", file("text/javascript", include_str!("assets/plots.js")))
@@ -85,3 +91,17 @@ async fn overview(request: PageRequest) -> Response {
     };
     request.respond(Page::live("cluster", "Cluster").with_script("plots.js"), content.await)
 }
+
+/// Builds a page in memory from the member's pool, and keeps that until the page is sent.
+async fn reserve_memory(State(pool): State<ResponsePool>, request: Request, next: Next) -> Response {
+    let reader = pool.reader("console", client(request.extensions()).map(|client| client.remote));
+    let reserved = reader.reserve(PAGE_MEMORY_BYTES.min(reader.bytes_max())).await;
+    let mut reservation = reserved.expect("it is within the connection's share");
+    next.run(request).await.map(|page| {
+        reservation.shrink_to(page.size_hint().lower() as usize);
+        Body::new(ReservedBody::new(page, reservation))
+    })
+}
+
+/// The most that a page reads: one step of a search.
+const PAGE_MEMORY_BYTES: usize = 16 << 20;

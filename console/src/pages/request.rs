@@ -54,10 +54,10 @@ impl FromRequestParts<Site> for PageRequest {
         let client = Arc::clone(http::client(&request.extensions).expect("the listener adds the client"));
         // Another site's page can point its own host name at this port (DNS rebinding). Without users, no login would
         // stop it.
-        if visitor.may_be_rebound(request) {
+        if visitor.may_be_rebound(&site.logins, request) {
             return Err((
                 StatusCode::FORBIDDEN,
-                "with authentication disabled, open the console as localhost or by IP address\n",
+                "with authentication disabled, open the console as localhost, by IP address, or by the member's advertised host\n",
             )
                 .into_response());
         }

@@ -131,7 +131,6 @@ const GUARANTEED: usize = 8;
 mod tests {
     use hyper::body::Body as _;
 
-    use super::super::buffers::Buffers;
     use super::super::large::Encoded;
     use super::*;
 
@@ -140,8 +139,9 @@ mod tests {
     fn a_counted_response_keeps_its_size() {
         let gauges = Gauges::default();
         let call = Calls::new(&gauges).admit(None, "/etcdserverpb.KV/Range").unwrap();
-        let mut body = until_end_of(Encoded::whole(&vec![0_u8; 10_000]).unwrap(), call);
-        Buffers::new(&gauges).charge_body(None, &mut body).unwrap();
+        let body = until_end_of(Encoded::whole(&vec![0_u8; 10_000]).unwrap(), call);
+        let reader = triune_member::MemberClient::default().responses().reader("etcd", None);
+        let body = super::super::response_memory::hold(&reader, None, body).unwrap();
         assert!(body.size_hint().lower() >= 10_000);
     }
 

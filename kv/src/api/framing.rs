@@ -119,13 +119,13 @@ pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Ou
     let (metadata, message, mut extensions) = answer.into_parts();
     // The handler of a large response has encoded it already, and has left it in the extensions as an `Encoded`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
-    Ok(response(metadata, Outgoing::Unary(encoded)))
+    Ok(response(metadata, extensions, Outgoing::Unary(encoded)))
 }
 
 pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) -> http::Response<Outgoing> {
-    let (metadata, messages, _) = answer.into_parts();
+    let (metadata, messages, extensions) = answer.into_parts();
     let body = EncodeBody::new_server(ProstEncoder::default(), messages, None, Default::default(), None);
-    response(metadata, Outgoing::Stream(Body::new(body)))
+    response(metadata, extensions, Outgoing::Stream(Body::new(body)))
 }
 
 /// Like [`streaming`], but a message that `is_large` is encoded on another thread.
@@ -133,21 +133,22 @@ pub(super) fn streaming_large<M: Message + 'static>(
     answer: Response<Responses<M>>,
     is_large: fn(&M) -> bool,
 ) -> http::Response<Outgoing> {
-    let (metadata, messages, _) = answer.into_parts();
+    let (metadata, messages, extensions) = answer.into_parts();
     let messages = messages.and_then(move |message| {
         let is_large = is_large(&message);
         Streamed::of(message, is_large)
     });
     let body = EncodeBody::new_server(StreamEncoder(PhantomData), messages, None, Default::default(), None);
-    response(metadata, Outgoing::Stream(Body::new(body)))
+    response(metadata, extensions, Outgoing::Stream(Body::new(body)))
 }
 
 fn request<T>(headers: HeaderMap, extensions: Extensions, message: T) -> Request<T> {
     Request::from_parts(MetadataMap::from_headers(headers), extensions, message)
 }
 
-fn response(metadata: MetadataMap, body: Outgoing) -> http::Response<Outgoing> {
+fn response(metadata: MetadataMap, extensions: Extensions, body: Outgoing) -> http::Response<Outgoing> {
     let mut response = http::Response::new(body);
+    *response.extensions_mut() = extensions;
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response

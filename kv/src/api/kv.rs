@@ -6,12 +6,13 @@
 use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _};
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 use triune_member::api::{Call, Consistency, Header};
 use triune_member::users::{Access, Resource};
 
 use super::extension::{is_reserved, spans_stores};
 use super::large::{Encoded, LARGE_BYTES};
+use super::response_memory::Allowance;
 use super::{CallOptions, EtcdApi, convert, mismatch, status};
 use crate::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
 use crate::pb::etcdserverpb as pb;
@@ -28,21 +29,14 @@ impl pb::kv_server::Kv for EtcdApi {
             };
         }
 
-        let (first, mut rest) = self.range_chunk(&options, range_call(request.into_inner())).await?;
-        if rest.is_none() {
-            let bytes = weight(&first.kvs);
-            return self.encoder.respond(first, bytes).await;
+        let (_, extensions, op) = request.into_parts();
+        let mut allowance = Allowance::new(self.member_client.responses(), &extensions, 1);
+        loop {
+            match self.whole_range(&options, &op, allowance.bytes()).await? {
+                Ok((response, bytes)) => return Ok(allowance.keep_for(response, bytes)),
+                Err(TooLarge(bytes)) => allowance.raise(bytes).await?,
+            }
         }
-        // Each chunk is encoded as it arrives, so that no single step takes long.
-        let mut encoded = Encoded::default();
-        encoded.push(&first)?;
-        while let Some(unread) = rest {
-            // The caller's permissions, deadline and leader requirement apply to the first chunk only.
-            let (chunk, more) = self.range_chunk(&CallOptions::default(), rest_call(unread)).await?;
-            encoded.push(&chunk)?;
-            rest = more;
-        }
-        Ok(encoded.into_response())
     }
 
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
@@ -61,38 +55,45 @@ impl pb::kv_server::Kv for EtcdApi {
             return Err(unsupported());
         }
 
-        let principal = CallOptions::of(&request).principal;
-        let range = request.get_ref().clone();
-        let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
-        // A later chunk is read only when HTTP/2 flow control asks for it.
-        let chunks = futures_util::stream::try_unfold(start, move |(etcd, options, call)| async move {
-            let Some(call) = call else { return Ok(None) };
-            let (chunk, mut rest) = etcd.range_chunk(&options, call).await?;
-            if let Some(rest) = &mut rest {
-                // A sorted range of more than one chunk is rejected. Its sorted remainder would stay in memory for as
-                // long as the client takes to read it.
-                if has_other_sort_target {
-                    return Err(unsupported());
-                }
-                // The client may be arbitrarily slow, so the read must not delay the removal of compacted rows. As in
-                // etcd, the stream fails if its revision is removed meanwhile.
-                rest.pace_by_client();
+        let options = CallOptions::of(&request);
+        let principal = options.principal.clone();
+        let (_, extensions, range) = request.into_parts();
+        // A message of a stream is copied when it is encoded.
+        let mut allowance = Allowance::new(self.member_client.responses(), &extensions, 2);
+        let first = loop {
+            // With its full allowance, a range in key order can be of any size.
+            let is_unlimited = allowance.bytes() >= STREAM_BYTES && !has_other_sort_target;
+            let bytes_max = if is_unlimited { u64::MAX } else { allowance.bytes() };
+            match self.range_chunk(&options, range_call(range.clone(), bytes_max)).await? {
+                Ok((_, Some(_))) if !is_unlimited && !has_other_sort_target => allowance.raise(STREAM_BYTES).await?,
+                Ok(chunk) => break chunk,
+                Err(TooLarge(bytes)) if has_other_sort_target && bytes > STREAM_BYTES => return Err(unsupported()),
+                Err(TooLarge(bytes)) => allowance.raise(bytes.min(STREAM_BYTES)).await?,
             }
-            let response = pb::RangeStreamResponse { range_response: Some(chunk) };
-            let next = (etcd, CallOptions::default(), rest.map(rest_call));
-            Ok(Some((response, next)))
+        };
+        // A sorted range of more than one chunk is rejected. Its sorted remainder would stay in memory for as long as the
+        // client takes to read it.
+        if has_other_sort_target && first.1.is_some() {
+            return Err(unsupported());
+        }
+        let respond = |chunk| pb::RangeStreamResponse { range_response: Some(chunk) };
+        // A later chunk is read only when HTTP/2 flow control asks for it.
+        let later = futures_util::stream::try_unfold((self.clone(), paced(first.1)), move |(etcd, rest)| async move {
+            let Some(rest) = rest else { return Ok(None) };
+            let chunk = etcd.range_chunk(&CallOptions::default(), rest_call(rest)).await?;
+            let (chunk, rest) = chunk.map_err(|_| mismatch())?;
+            Ok(Some((respond(chunk), (etcd, rest))))
         });
 
-        // The member checks the permissions only for the first chunk, so they are checked here for each one.
+        // The member checks the permissions only for the first chunk, so they are checked here for the others.
         let accounts = self.logins.subscribe();
-        let mut chunks: Self::RangeStreamStream = Box::pin(chunks.map(move |chunk| {
+        let later = later.map(move |chunk| {
             let keys = Resource::Keys(&range.key, &range.range_end);
             accounts.borrow().authorize(&principal, |account| account.allows(Access::Read, keys)).map_err(status)?;
             chunk
-        }));
-        // The call's record ends when the response begins. Otherwise a denial would count as a success, unaudited.
-        let first = chunks.next().await.ok_or_else(mismatch)??;
-        Ok(Response::new(Box::pin(futures_util::stream::iter([Ok(first)]).chain(chunks))))
+        });
+        let chunks: Self::RangeStreamStream = Box::pin(futures_util::stream::iter([Ok(respond(first.0))]).chain(later));
+        Ok(allowance.keep_for(Response::new(chunks), usize::MAX))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
@@ -125,9 +126,12 @@ impl pb::kv_server::Kv for EtcdApi {
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let options = CallOptions::of(&request);
-        let op = convert::txn(request.into_inner());
+        let (_, extensions, request) = request.into_parts();
+        let op = convert::txn(request);
         let (h, result) = if let Some(extension) = self.extension().filter(|_| spans_stores(&op)) {
             extension.commit(self, &options, op).await?
+        } else if op.is_read_only() {
+            return self.read_txn(&options, &extensions, op).await;
         } else {
             self.execute(&options, op).await?
         };
@@ -156,12 +160,62 @@ impl EtcdApi {
         Ok((header, result.responses.pop().ok_or_else(mismatch)?))
     }
 
+    /// Reads and encodes a range, unless it exceeds `bytes_max`. Returns its approximate size too.
+    async fn whole_range(
+        &self,
+        options: &CallOptions,
+        op: &pb::RangeRequest,
+        bytes_max: u64,
+    ) -> Result<Result<(Response<pb::RangeResponse>, usize), TooLarge>, Status> {
+        let mut chunk = self.range_chunk(options, range_call(op.clone(), bytes_max)).await?;
+        if let Ok((only, None)) = chunk {
+            let bytes = weight(&only.kvs);
+            return Ok(Ok((self.encoder.respond(only, bytes).await?, bytes)));
+        }
+        // Each chunk is encoded as it arrives, so that no single step takes long.
+        let mut encoded = Encoded::default();
+        loop {
+            let (pairs, rest) = match chunk {
+                Ok(chunk) => chunk,
+                Err(too_large) => return Ok(Err(too_large)),
+            };
+            encoded.push(&pairs)?;
+            let Some(rest) = rest else { return Ok(Ok((encoded.into_response(), usize::MAX))) };
+            // The caller's permissions, deadline and leader requirement apply to the first chunk only.
+            chunk = self.range_chunk(&CallOptions::default(), rest_call(rest)).await?;
+        }
+    }
+
+    async fn read_txn(
+        &self,
+        options: &CallOptions,
+        extensions: &Extensions,
+        op: mvcc::TxnOp,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let consistency = Consistency::linearizable_if(!convert::all_serializable(&op));
+        // The store returns all pairs at once, and they are still there while they are encoded.
+        let mut allowance = Allowance::new(self.member_client.responses(), extensions, 2);
+        loop {
+            let query = kv::Query::TxnWithin(op.clone(), allowance.bytes());
+            let (h, reply) = self.call(options, Call::read_with::<kv::KvStore>(query, consistency)).await?;
+            match reply.downcast() {
+                Some(kv::KvReply::Txn(result)) => {
+                    let bytes = txn_weight(&result);
+                    let response = self.encoder.respond(convert::txn_response(Some(h), result), bytes).await?;
+                    return Ok(allowance.keep_for(response, bytes));
+                }
+                Some(kv::KvReply::TooLarge(bytes)) => allowance.raise(bytes).await?,
+                _ => return Err(mismatch()),
+            }
+        }
+    }
+
     /// Returns a chunk of a range, and the rest if there is any. Only the last chunk has a header, `more` and `count`.
     async fn range_chunk(
         &self,
         options: &CallOptions,
         call: Call,
-    ) -> Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), Status> {
+    ) -> Result<Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), TooLarge>, Status> {
         if matches!(&call, Call::Read { query, .. } if query.is_continuation()) {
             // Yield between chunks. Otherwise this task and the member keep waking each other, and the runtime rarely
             // polls its sockets.
@@ -169,18 +223,31 @@ impl EtcdApi {
         }
         let (h, reply) = self.call(options, call).await?;
         match reply.downcast() {
-            Some(kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
+            Some(kv::KvReply::Range(result)) => Ok(Ok((convert::range(Some(h), result), None))),
+            Some(kv::KvReply::TooLarge(bytes)) => Ok(Err(TooLarge(bytes))),
             Some(kv::KvReply::RangeChunk { kvs, rest }) => {
-                Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))
+                Ok(Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest))))
             }
             _ => Err(mismatch()),
         }
     }
 }
 
-fn range_call(op: pb::RangeRequest) -> Call {
+/// The store has built no response, because that needs at least this many bytes.
+struct TooLarge(u64);
+
+/// The client of a stream may be arbitrarily slow, so the read must not delay the removal of compacted rows. As in etcd,
+/// the stream fails if its revision is removed meanwhile.
+fn paced(mut rest: Option<Box<kv::RangeRest>>) -> Option<Box<kv::RangeRest>> {
+    if let Some(rest) = &mut rest {
+        rest.pace_by_client();
+    }
+    rest
+}
+
+fn range_call(op: pb::RangeRequest, bytes_max: u64) -> Call {
     let consistency = Consistency::linearizable_if(!op.serializable);
-    Call::read_with::<kv::KvStore>(kv::Query::Range(op), consistency)
+    Call::read_with::<kv::KvStore>(kv::Query::RangeWithin(op, bytes_max), consistency)
 }
 
 fn rest_call(rest: Box<kv::RangeRest>) -> Call {
@@ -205,3 +272,5 @@ fn txn_weight(result: &TxnResult) -> usize {
 
 /// What encoding a pair costs in addition to its bytes.
 const PAIR_WEIGHT: usize = 256;
+/// The allowance of a stream. Counted twice, it covers the read-ahead, and two chunks that each end with a large value.
+const STREAM_BYTES: u64 = kv::RangeRest::READ_AHEAD_BYTES as u64;

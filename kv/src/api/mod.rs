@@ -32,6 +32,7 @@ mod metrics;
 mod port;
 mod recording;
 mod requests;
+mod response_memory;
 mod router;
 mod streams;
 mod watch;
@@ -91,7 +92,6 @@ pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Setti
     host.quota_bytes = settings.quota_bytes;
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
     let cache_bytes_max = host.settings().memory.buffer_bytes(Limits::default().cache_bytes_max);
-    let read_ahead_bytes = host.settings().memory.buffer_bytes(Limits::default().read_ahead_bytes);
     // The pairs are held twice while they are encoded. This much fits in the headroom above the memory pressure
     // threshold.
     let deleted_pairs_bytes_max = host.settings().memory.0 / 8;
@@ -102,7 +102,6 @@ pub(crate) fn add_store(host: &mut Host, listeners: &Listeners, settings: &Setti
         lease_ttl_s_min: failover_s.max(Limits::default().lease_ttl_s_min),
         progress_every: settings.watch_progress_interval.into(),
         cache_bytes_max,
-        read_ahead_bytes,
         deleted_pairs_bytes_max,
         compaction_quota_bytes: compacts_early.then_some(settings.quota_bytes),
         // No limit in the store: the API limits streams and reads itself, because it knows which connection has the

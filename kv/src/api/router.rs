@@ -27,6 +27,7 @@ use super::calls::until_end_of;
 use super::decoding::translate;
 use super::framing::{Incoming, Outgoing, decode, streaming, streaming_large, unary};
 use super::recording::{self, record_key};
+use super::response_memory::{self, WantsJson, hold, hold_stream, take_reservation};
 use super::streams::TokenDeadline;
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
@@ -128,16 +129,19 @@ async fn serve(
         record.caller.user = Name::new(&principal.name);
     }
     let call = etcd.calls.admit(owner, path)?;
-    let is_json = incoming.extensions.get::<gateway::Exchange>().is_some();
-    let mut response = dispatch(etcd, path, audience, incoming, record).await?.map(|body| match body {
-        Outgoing::Unary(message) => until_end_of(message, call),
-        Outgoing::Stream(messages) => until_end_of(messages, call),
-    });
-    // The gateway charges the JSON that replaces this body.
-    if !is_json {
-        etcd.buffers.charge_body(owner, response.body_mut())?;
-    }
-    Ok(response)
+    let is_json = incoming.extensions.get::<WantsJson>().is_some();
+    let reader = response_memory::reader(etcd.member_client.responses(), &incoming.extensions);
+    let mut response = dispatch(etcd, path, audience, incoming, record).await?;
+    // The gateway counts the JSON that replaces this body.
+    let reservation = if is_json { None } else { take_reservation(&mut response) };
+    let (head, body) = response.into_parts();
+    let body = match body {
+        Outgoing::Unary(message) if is_json => until_end_of(message, call),
+        Outgoing::Stream(messages) if is_json => until_end_of(messages, call),
+        Outgoing::Unary(message) => hold(&reader, reservation, until_end_of(message, call))?,
+        Outgoing::Stream(messages) => hold_stream(reader, reservation, until_end_of(messages, call)),
+    };
+    Ok(Response::from_parts(head, body))
 }
 
 /// Reads the request's message and calls the handler of `path`.

@@ -172,7 +172,7 @@ mod tests {
         for request in requests.iter().rev() {
             if let Request::Call { id, call, .. } = request {
                 let lease = if let Call::LeaderRequest { request, .. } = call {
-                    request.get::<kv::KvStore>().unwrap().id
+                    request.get::<kv::Request>().unwrap().id
                 } else {
                     0
                 };

@@ -24,6 +24,7 @@ pub(super) struct KeyCursor {
 /// A key that exists at the cursor's revision.
 #[derive(Clone, Copy)]
 pub(super) struct Found<'a> {
+    pub(super) key_bytes: usize,
     pub(super) versions: &'a Versions,
     /// The version that a read at that revision sees.
     pub(super) point: Point,
@@ -60,7 +61,7 @@ impl KeyCursor {
             // Deleted keys count too: a range may hold millions of them and nothing else.
             budget.spend(cost::KEY);
             if let Some(point) = versions.live_at(self.revision) {
-                wanted = visit(Found { versions, point }, budget)?;
+                wanted = visit(Found { key_bytes: key.len(), versions, point }, budget)?;
             }
         }
         budget.spend(cost::TREE);

@@ -44,6 +44,9 @@ pub(super) struct TxnRun {
     path: VecDeque<Step>,
     /// The range read that is in progress.
     scan: Option<Box<RangeScan>>,
+    /// The size of the ranges that are complete, and the limit on all of them. See [`RangeScan::limit_bytes`].
+    read_bytes: u64,
+    bytes_max: Option<u64>,
     /// The responses of the transactions that have begun and not ended, outermost first.
     open: Vec<TxnResult>,
 }
@@ -93,7 +96,17 @@ impl TxnScan {
         op.is_read_only().then(|| Self(TxnRun::new(store, op)))
     }
 
-    /// Runs the next slice. `None`: the budget is spent; call again.
+    /// Limits the size of all ranges together.
+    pub(crate) const fn limit_bytes(&mut self, bytes_max: u64) {
+        self.0.bytes_max = Some(bytes_max);
+    }
+
+    /// The least size of the response, once that exceeds the limit. The scan has then ended.
+    pub(crate) fn excess_bytes(&self) -> Option<u64> {
+        self.0.bytes_max.filter(|bytes_max| self.0.read_bytes > *bytes_max).map(|_| self.0.read_bytes)
+    }
+
+    /// Runs the next slice. `None`: call again, unless there are [`Self::excess_bytes`].
     ///
     /// # Errors
     /// [`TxnError`], or a storage error. Without a [`HistoryPin`](super::HistoryPin), a compaction between two slices
@@ -173,6 +186,8 @@ impl TxnRun {
             branches: Vec::new(),
             path: VecDeque::new(),
             scan: None,
+            read_bytes: 0,
+            bytes_max: None,
             open: Vec::new(),
         }
     }
@@ -252,7 +267,11 @@ impl TxnRun {
     fn follow_path(&mut self, store: &Store, current: Revision, budget: &mut Budget) -> Result<Next, StoreError> {
         loop {
             if let Some(scan) = &mut self.scan {
-                let RangeStep::Done(result) = scan.advance(store, budget)? else { return Ok(Next::Paused) };
+                let step = scan.advance(store, budget)?;
+                if matches!(step, RangeStep::Done(_) | RangeStep::TooLarge(_)) {
+                    self.read_bytes += scan.needed_bytes();
+                }
+                let RangeStep::Done(result) = step else { return Ok(Next::Paused) };
                 self.scan = None;
                 self.record(OpResult::Range(result));
             }
@@ -264,7 +283,12 @@ impl TxnRun {
                 Step::Begin { succeeded, steps } => {
                     self.open.push(TxnResult { revision: 0, succeeded, responses: Vec::with_capacity(steps) });
                 }
-                Step::Range(op) => self.scan = Some(Box::new(RangeScan::new(op, current, usize::MAX))),
+                Step::Range(op) => {
+                    let scan = self.scan.insert(Box::new(RangeScan::new(op, current, usize::MAX)));
+                    if let Some(bytes_max) = self.bytes_max {
+                        scan.limit_bytes(bytes_max - self.read_bytes);
+                    }
+                }
                 Step::Put(op) => return Ok(Next::Put(op)),
                 Step::DeleteRange(op) => return Ok(Next::DeleteRange(op)),
                 Step::End => {

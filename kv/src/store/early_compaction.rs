@@ -1,8 +1,8 @@
 //! Keeps the history from filling the quota, while auto-compaction is on.
 //!
 //! Only live data then counts against the quota, so history never causes a rejection, however fast it grows. In return,
-//! the leader compacts the older half of the history whenever the store nears the quota. `compactor` decides the
-//! regular compactions.
+//! the leader compacts the older half of the history whenever that takes half of the quota, and the store is near it. So a
+//! quarter of the quota always stays. `compactor` decides the regular compactions.
 
 use triune_transport::Nanos;
 
@@ -26,8 +26,8 @@ impl EarlyCompaction {
     pub(super) fn due_at(&self, store: &Store) -> Option<Nanos> {
         // This is below the 80 % at which an operator is warned.
         let is_near_quota = store.approx_bytes() >= self.quota_bytes / 4 * 3;
-        // If live data takes that much, each overwrite would otherwise cause a compaction and cancel the watches.
-        let is_worthwhile = store.history_bytes() >= self.quota_bytes / 32 && store.can_free_history();
+        // However much the live data takes, a paged list or a watch needs its revision for a while.
+        let is_worthwhile = store.history_bytes() >= self.quota_bytes / 2 && store.can_free_history();
         let pending = self.proposed.filter(|(revision, _)| *revision > store.compacted());
         (is_near_quota && is_worthwhile).then(|| pending.map_or(Nanos::ZERO, |(_, lost_at)| lost_at))
     }

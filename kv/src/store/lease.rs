@@ -3,12 +3,10 @@
 //! The leader proposes a revocation when a lease expires. It also periodically checkpoints the remaining TTL of long
 //! leases, so that leader changes cannot extend them indefinitely.
 //!
-//! The member calls `begin` and `end` when it gains and loses the leadership, `request` for a client's request that any
-//! member has forwarded, and `tick` at the time that `next_tick` returns. The tick also runs `early_compaction`.
+//! The leader's timers also run `early_compaction`.
 
 use bytes::Bytes;
-use triune_member::store::{Context, LeaderReply, LeaderState};
-use triune_storage::Epoch;
+use triune_member::store::{Context, LeaderReply};
 use triune_transport::Nanos;
 
 use super::KvStore;
@@ -73,19 +71,16 @@ impl From<Response> for KvReply {
     }
 }
 
-impl LeaderState for KvStore {
-    type Request = Request;
-    type Response = Response;
-
-    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+impl KvStore {
+    pub(super) fn begin_term(&mut self, cx: &mut Context<Self>) {
         self.lease_clock.promote(cx.now, self.store.leases(), self.election_min);
     }
 
-    fn end(&mut self, _: &mut Context<Self>) {
+    pub(super) fn end_term(&mut self) {
         self.lease_clock.demote();
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
+    pub(super) fn serve_at_leader(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Request { id, renew, keys, from } = request;
         if !renew {
             return LeaderReply::Now(self.time_to_live(cx.now, id, keys.then_some(from)));
@@ -108,12 +103,12 @@ impl LeaderState for KvStore {
         LeaderReply::Now(Response { id, renew, ttl, ..Response::default() })
     }
 
-    fn next_tick(&self) -> Option<Nanos> {
+    pub(super) fn next_leader_timer(&self) -> Option<Nanos> {
         let compaction_at = self.early_compaction.as_ref().and_then(|early| early.due_at(&self.store));
         self.lease_clock.next_deadline().into_iter().chain(compaction_at).min()
     }
 
-    fn tick(&mut self, cx: &mut Context<Self>) {
+    pub(super) fn run_leader_timers(&mut self, cx: &mut Context<Self>) {
         if let Some(op) = self.early_compaction.as_mut().and_then(|early| early.tick(cx.now, &self.store)) {
             cx.propose(op);
         }
@@ -125,9 +120,7 @@ impl LeaderState for KvStore {
             cx.propose(Op::LeaseRevoke(mvcc::LeaseRevokeOp { id, granted: self.grant_index(id) }));
         }
     }
-}
 
-impl KvStore {
     /// Returns the time that a lease has left, and one page of its keys if `keys_from` is set.
     fn time_to_live(&self, now: Nanos, id: LeaseId, keys_from: Option<Bytes>) -> Response {
         let (Some(lease), Some(left)) = (self.store.leases().get(id), self.lease_clock.remaining(now, id)) else {

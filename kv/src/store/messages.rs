@@ -43,10 +43,14 @@ pub enum Op {
 pub enum Query {
     /// Reads a range of keys. A large range is returned in chunks.
     Range(mvcc::RangeOp),
+    /// Like `Range`, but the reply is [`KvReply::TooLarge`] if all chunks together would exceed this many bytes.
+    RangeWithin(mvcc::RangeOp, u64),
     /// Continues a range after an [`KvReply::RangeChunk`] from this member.
     RangeRest(Box<RangeRest>),
     /// A transaction that only reads. It is rejected if any branch writes.
     Txn(mvcc::TxnOp),
+    /// Like `Txn`, with a limit as for `RangeWithin`.
+    TxnWithin(mvcc::TxnOp, u64),
     /// The hash of all revisions up to this one. 0 selects the current revision.
     HashKv(mvcc::Revision),
     /// The ids of all leases, ascending.
@@ -66,6 +70,8 @@ pub enum KvReply {
         kvs: Vec<mvcc::KeyValue>,
         rest: Box<RangeRest>,
     },
+    /// The response needs at least this many bytes, which is more than the read allows.
+    TooLarge(u64),
     Put(mvcc::PutResult),
     DeleteRange(mvcc::DeleteRangeResult),
     Txn(mvcc::TxnResult),
@@ -109,10 +115,14 @@ pub struct RangeRest {
 }
 
 impl RangeRest {
+    /// How far a range reads ahead after [`Self::pace_by_client`].
+    pub const READ_AHEAD_BYTES: usize = 4 << 20;
+
     /// Prepares for a client that may be arbitrarily slow. The range then reads only a few MiB ahead and does not delay
     /// compactions. As in etcd, it fails if its revision is removed meanwhile.
     pub fn pace_by_client(&mut self) {
         self.pin = None;
+        self.scan.stream(Self::READ_AHEAD_BYTES);
     }
 }
 
@@ -134,8 +144,6 @@ pub struct Limits {
     pub slice_work: usize,
     /// A range with more bytes is returned in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
-    /// The bytes that all ranges in progress may read ahead together. Default 256 MiB.
-    pub read_ahead_bytes: usize,
     /// A write that deletes more with `prev_kv` is applied, but returns an error. Default 2 GiB, like the quota.
     pub deleted_pairs_bytes_max: u64,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
@@ -155,7 +163,6 @@ impl Default for Limits {
             progress_every: Nanos::from_secs(600),
             slice_work: 8_192,
             chunk_bytes: 256 << 10,
-            read_ahead_bytes: 256 << 20,
             deleted_pairs_bytes_max: 2 << 30,
             cache_bytes_max: mvcc::StoreLimits::default().cache_bytes_max,
             compaction_quota_bytes: None,
@@ -246,8 +253,10 @@ impl Query {
     /// Validates the query. While the alarm `CORRUPT` is raised (`corrupt`), keys cannot be read.
     pub(super) fn admit(&self, limits: &Limits, corrupt: bool) -> Result<(), RequestError> {
         match self {
-            Self::Range(op) => mvcc::check_range(op).map_err(rejection).and_then(|()| check_key(&op.key))?,
-            Self::Txn(op) => check_txn(op, limits)?,
+            Self::Range(op) | Self::RangeWithin(op, _) => {
+                mvcc::check_range(op).map_err(rejection).and_then(|()| check_key(&op.key))?
+            }
+            Self::Txn(op) | Self::TxnWithin(op, _) => check_txn(op, limits)?,
             Self::RangeRest(_) => {}
             // Operators need these to investigate the alarm.
             Self::HashKv(_) | Self::Leases | Self::CheckLease(..) => return Ok(()),

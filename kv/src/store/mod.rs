@@ -23,16 +23,16 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, Status};
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    self as member, Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    FlushPriority, Jump, KeptReplies, LocalWork, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
-    Properties, Resources, Resumable, Revisioned, Rewound, Rng, Setup, StateError, Step, Ticket,
+    self as member, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Jump, KeptReplies,
+    LeaderReply, LeaderRequest, Notice, Origin, Outcome, Properties, Rewound, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
 use crate::mvcc::{self, Budget};
@@ -122,17 +122,6 @@ impl Engine for KvStore {
         is_multiplexed: true,
         ..Properties::new(&[TABLES.revisions, TABLES.leases, TABLES.meta])
     };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
-        .with_admission()
-        .with_permissions()
-        .with_preconditions()
-        .with_resumable()
-        .with_local_work()
-        .with_persistence()
-        .with_resources()
-        .with_diagnostics()
-        .with_revisioned()
-        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let store =
@@ -184,7 +173,7 @@ impl Engine for KvStore {
         self.write_slice(SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
     }
 
-    fn encode_reply(reply: &KvReply, bytes_max: usize) -> Option<bytes::Bytes> {
+    fn encode_reply(reply: &KvReply, bytes_max: usize) -> Option<Bytes> {
         let KvReply::Txn(result) = reply else { return None };
         KeptReplies::encode_within(&participant::KeptTxn::new(result)?, bytes_max)
     }
@@ -205,9 +194,7 @@ impl Engine for KvStore {
     fn digest(&self) -> u64 {
         self.store.digest()
     }
-}
 
-impl Admission for KvStore {
     fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), RequestError> {
         op.admit(limits, rng)
     }
@@ -219,9 +206,7 @@ impl Admission for KvStore {
     fn is_continuation(query: &Query) -> bool {
         matches!(query, Query::RangeRest(_))
     }
-}
 
-impl Permissions for KvStore {
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         permissions::Checker { account, store: &self.store }.may_apply(op)
     }
@@ -229,9 +214,7 @@ impl Permissions for KvStore {
     fn may_read(&self, account: &Account, query: &Query) -> bool {
         permissions::Checker { account, store: &self.store }.may_read(query).is_ok()
     }
-}
 
-impl Preconditions for KvStore {
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {
         self.check_work(&op)?;
         let index = origin.index;
@@ -271,18 +254,14 @@ impl Preconditions for KvStore {
         let txn = op.as_txn()?;
         Ok(self.store.check_branch(if branch.is_success() { &txn.success } else { &txn.failure })?)
     }
-}
 
-impl Resumable for KvStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
         let (write, receiver) = self.paused.take().expect("only a paused write is resumed");
         self.write_slice(write, receiver)
     }
-}
 
-impl LocalWork for KvStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.physical_compactions.retain(|ticket| !tickets.contains(ticket));
         self.reads.cancel(tickets);
@@ -320,9 +299,7 @@ impl LocalWork for KvStore {
         // The time zero has passed, so it requests another turn immediately.
         if has_work { Some(Nanos::ZERO) } else { self.watches.next_turn() }
     }
-}
 
-impl Persistence for KvStore {
     fn unload(&mut self) {
         self.store.unload();
     }
@@ -348,9 +325,7 @@ impl Persistence for KvStore {
     fn is_removing_rows(&self) -> bool {
         !self.store.compaction_done()
     }
-}
 
-impl Resources for KvStore {
     fn set_limits(&mut self, limits: &LimitValues) {
         self.work_max = limits.len(limits::WORK);
     }
@@ -359,9 +334,7 @@ impl Resources for KvStore {
         let exempt_bytes = if self.early_compaction.is_some() { self.store.history_bytes() } else { 0 };
         self.store.approx_bytes() - exempt_bytes
     }
-}
 
-impl Diagnostics for KvStore {
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.store.approx_bytes();
         status.usage.record(limits::WORK.name, self.peak_work.get() as u64, self.work_max as u64);
@@ -371,15 +344,37 @@ impl Diagnostics for KvStore {
             leases: self.store.leases().len() as u64,
         };
     }
-}
 
-impl Revisioned for KvStore {
     fn revision(&self) -> i64 {
         self.store.revision()
     }
 
     fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
         Ok(mvcc::MetaRow::read(rows, TABLES).map_err(StateError::invalid)?.revision)
+    }
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        self.begin_term(cx);
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.end_term();
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.next_leader_timer()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        self.run_leader_timers(cx);
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, request: &LeaderRequest) -> LeaderReply<Bytes> {
+        request.serve(|request| self.serve_at_leader(cx, request))
+    }
+
+    fn decode_response(response: Bytes) -> Option<Self::Reply> {
+        <Response as prost::Message>::decode(response).ok().map(Into::into)
     }
 }
 

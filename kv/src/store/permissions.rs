@@ -31,8 +31,8 @@ impl Checker<'_> {
 
     pub(super) fn may_read(&self, query: &Query) -> Result<(), RequestError> {
         match query {
-            Query::Range(op) => self.keys(Read, &op.key, &op.range_end),
-            Query::Txn(op) => self.txn(op),
+            Query::Range(op) | Query::RangeWithin(op, _) => self.keys(Read, &op.key, &op.range_end),
+            Query::Txn(op) | Query::TxnWithin(op, _) => self.txn(op),
             Query::Leases => self.store.leases().iter().try_for_each(|lease| self.lease(Read, lease.id)),
             Query::CheckLease(access, id) => self.lease(*access, *id),
             // The member does not authorize a `RangeRest`, because the range's first query has passed this check.

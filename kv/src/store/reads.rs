@@ -70,10 +70,16 @@ impl Reads {
         let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
         let (scan, pin) = match query {
             Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
+            Query::RangeWithin(op, bytes_max) => {
+                let mut scan = store.range_begin(op, self.limits.chunk_bytes)?;
+                scan.limit_bytes(bytes_max);
+                (Scan::Range(scan), Some(store.pin()))
+            }
             Query::RangeRest(rest) => (Scan::Range(rest.scan), rest.pin),
-            Query::Txn(op) => {
-                let scan =
-                    mvcc::TxnScan::new(store, op).ok_or_else(|| RequestError::Invalid("a read cannot write".into()))?;
+            Query::Txn(op) => (Scan::Txn(begin_txn(store, op)?), Some(store.pin())),
+            Query::TxnWithin(op, bytes_max) => {
+                let mut scan = begin_txn(store, op)?;
+                scan.limit_bytes(bytes_max);
                 (Scan::Txn(scan), Some(store.pin()))
             }
             Query::Leases => return Ok(Some(KvReply::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
@@ -153,11 +159,7 @@ impl Reads {
 
     /// Runs one slice of a read, and queues the read if it is not complete.
     fn step(&mut self, store: &Store, read: Read, budget: &mut Budget) -> Deferrable<KvReply> {
-        let Read { ticket, mut scan, pin } = read;
-        if let Scan::Range(scan) = &mut scan {
-            let share = self.limits.read_ahead_bytes / (self.queue.len() + 1);
-            scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
-        }
+        let Read { ticket, scan, pin } = read;
         if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
             // A snapshot has replaced the store, and lacks the history that this read needs. The client did nothing
             // wrong, so it gets an error that makes it retry.
@@ -170,11 +172,13 @@ impl Reads {
                 mvcc::RangeStep::Chunk(kvs) => {
                     return Ok(Some(KvReply::RangeChunk { kvs, rest: Box::new(RangeRest { scan, pin }) }));
                 }
+                mvcc::RangeStep::TooLarge(bytes) => return Ok(Some(KvReply::TooLarge(bytes))),
                 mvcc::RangeStep::Paused => Scan::Range(scan),
             },
-            Scan::Txn(mut scan) => match scan.step(store, budget)? {
-                Some(result) => return Ok(Some(KvReply::Txn(result))),
-                None => Scan::Txn(scan),
+            Scan::Txn(mut scan) => match (scan.step(store, budget)?, scan.excess_bytes()) {
+                (Some(result), _) => return Ok(Some(KvReply::Txn(result))),
+                (None, Some(bytes)) => return Ok(Some(KvReply::TooLarge(bytes))),
+                (None, None) => Scan::Txn(scan),
             },
             Scan::Hash(mut walk) => match store.hash_step(&mut walk, budget)? {
                 Some(hash) => return Ok(Some(hash_reply(hash))),
@@ -221,13 +225,15 @@ impl From<mvcc::RangeError> for Failure {
     }
 }
 
+fn begin_txn(store: &Store, op: mvcc::TxnOp) -> Result<mvcc::TxnScan, RequestError> {
+    mvcc::TxnScan::new(store, op).ok_or_else(|| RequestError::Invalid("a read cannot write".into()))
+}
+
 const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: mvcc::HashKv) -> KvReply {
     KvReply::Hash { hash, compact_revision, hash_revision }
 }
 
 /// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.
 const FIRST_SLICE_DIVISOR: usize = 8;
-/// The read-ahead of a range without a pin, whose client may stop reading at any time.
-const STREAM_READ_AHEAD_BYTES: usize = 4 << 20;
 /// The number of compactions whose hashes are kept, as in etcd.
 const COMPACTION_HASHES_MAX: usize = 10;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{Method, StatusCode, header};
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -67,17 +67,29 @@ impl Visitor {
         self.account.as_ref().is_none_or(|account| account.is_root() || account.has_role("monitor"))
     }
 
-    /// Whether the request may come from another site's page, which has pointed its own name at a loopback port (DNS
-    /// rebinding). Such a page has no password and no certificate, and sends its own name as the host.
-    pub fn may_be_rebound(&self, request: &Parts) -> bool {
+    /// Whether the request may come from another site's page, which has pointed its own name at this port (DNS rebinding).
+    /// Such a page has no password and no certificate, and sends its own name as the host.
+    pub fn may_be_rebound(&self, logins: &Logins, request: &Parts) -> bool {
         let Some(client) = client(&request.extensions) else { return false };
-        let is_anonymous = self.account.is_none() && client.user == User::Anonymous;
-        let is_on_loopback = client.local.ip().to_canonical().is_loopback();
-
+        if self.account.is_some() || client.user != User::Anonymous {
+            return false;
+        }
         let host = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-        let needs_no_dns = |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-        is_anonymous && is_on_loopback && !host.is_some_and(|host| needs_no_dns(host.host()))
+        !host.is_some_and(|host| is_known_host(logins, host.host()))
     }
+}
+
+/// Whether a host needs no DNS, or is one that the operator has given to a member.
+fn is_known_host(logins: &Logins, host: &str) -> bool {
+    if host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+        return true;
+    }
+    let topology = logins.member_client().topology();
+    let topology = topology.borrow();
+    let mut addresses = topology.members.iter().flat_map(|member| member.client_urls.iter().chain([&member.peer_addr]));
+    addresses.any(|address| {
+        address.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(|it| it.eq_ignore_ascii_case(host)))
+    })
 }
 
 impl<S: Sync> FromRequestParts<S> for Visitor

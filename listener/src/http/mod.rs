@@ -4,6 +4,8 @@
 
 mod access;
 mod audience;
+mod probes;
+mod reserved;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,6 +19,8 @@ use tower_service::Service;
 
 pub use self::access::{Authorized, Visitor};
 pub use self::audience::{Audience, client, remote_ip};
+pub(crate) use self::probes::Probes;
+pub use self::reserved::{ReservedBody, attach};
 use crate::accept::Acceptor;
 use crate::client::Client;
 
@@ -25,6 +29,7 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves HTTP/1. After `stop`, returns when the last response has been written.
 pub async fn serve(acceptor: Acceptor, router: axum::Router, mut stop: watch::Receiver<bool>) {
+    let acceptor = acceptor.with_probes(router.clone());
     let closing = stop.clone();
     let serve = move |stream, client| {
         let service = TowerToHyperService::new(WithClient(router, Arc::new(client)));

@@ -35,13 +35,21 @@ impl PortTls {
         Self { config, protocol, failures, warned_at: Mutex::default() }
     }
 
+    /// Whether the client of this stream has completed its handshake without the certificate that it needs.
+    pub(crate) fn lacks_certificate(&self, stream: &Stream) -> bool {
+        self.config.current().for_probes.is_some() && stream.peer_certificate().is_none()
+    }
+
     /// Performs a handshake. Returns `None` after a failure, which is counted and logged.
-    pub(crate) async fn accept(&self, socket: TcpStream, remote: SocketAddr) -> Option<Stream> {
+    ///
+    /// A port that `admits_probes` requires no certificate here, so the caller must check [`Self::lacks_certificate`].
+    pub(crate) async fn accept(&self, socket: TcpStream, remote: SocketAddr, admits_probes: bool) -> Option<Stream> {
         let Protocol { alpn, plain_reply, .. } = self.protocol;
-        let mut config = self.config.current();
+        let configs = self.config.current();
+        let mut config = configs.for_probes.as_ref().filter(|_| admits_probes).unwrap_or(&configs.strict).clone();
         // All ports share the certificate, but each offers its own protocols.
-        Arc::make_mut(&mut config).alpn_protocols = alpn.iter().map(|&name| name.into()).collect();
-        let accepted = timeout(HANDSHAKE_TIMEOUT, Stream::accept_tls(socket, config, plain_reply)).await;
+        config.alpn_protocols = alpn.iter().map(|&name| name.into()).collect();
+        let accepted = timeout(HANDSHAKE_TIMEOUT, Stream::accept_tls(socket, Arc::new(config), plain_reply)).await;
         match accepted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => Some(stream),
             Err(error) => {
@@ -71,8 +79,14 @@ impl PortTls {
 
 pub(super) struct Settings(pub(super) ClientTls);
 
+pub(super) struct Configs {
+    strict: ServerConfig,
+    /// If certificates are required, the same without that requirement.
+    for_probes: Option<ServerConfig>,
+}
+
 impl Source for Settings {
-    type Config = ServerConfig;
+    type Config = Configs;
     const PORTS: &str = "client";
 
     fn paths(&self) -> Vec<&Path> {
@@ -83,7 +97,7 @@ impl Source for Settings {
         }
     }
 
-    fn build(&self, files: &Files) -> Result<ServerConfig, TlsError> {
+    fn build(&self, files: &Files) -> Result<Configs, TlsError> {
         let ClientTls { cert, key, client_auth } = &self.0;
         let signed_by =
             |ca| files.roots(ca).map(|roots| WebPkiClientVerifier::builder_with_provider(roots, provider()));
@@ -92,7 +106,14 @@ impl Source for Settings {
             ClientAuth::Optional { ca } => signed_by(ca)?.allow_unauthenticated().build()?,
             ClientAuth::Required { ca } => signed_by(ca)?.build()?,
         };
-        Ok(server_config(files.identity(cert, key)?, verifier)?)
+        let identity = files.identity(cert, key)?;
+        let for_probes = match client_auth {
+            ClientAuth::Required { ca } => {
+                Some(server_config(Arc::clone(&identity), signed_by(ca)?.allow_unauthenticated().build()?)?)
+            }
+            ClientAuth::Off | ClientAuth::Optional { .. } => None,
+        };
+        Ok(Configs { strict: server_config(identity, verifier)?, for_probes })
     }
 
     fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2] {
@@ -129,7 +150,7 @@ mod tests {
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, remote) = listener.accept().await.unwrap();
         let began = tokio::time::Instant::now();
-        assert!(tls.accept(socket, remote).await.is_none());
+        assert!(tls.accept(socket, remote, false).await.is_none());
         assert_eq!(began.elapsed().as_secs(), 10);
     }
 }

@@ -12,6 +12,7 @@ mod pem;
 mod reload;
 mod settings;
 mod subject;
+mod trial;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use self::reload::Reloading;
 pub use self::settings::{ClientAuth, ClientTls, PeerTls};
 pub(crate) use self::subject::public_key;
 pub use self::subject::{Validity, common_name};
+use self::trial::Trials;
 use crate::protocol::Protocol;
 
 /// The certificates of one member. The default has none.
@@ -34,6 +36,7 @@ use crate::protocol::Protocol;
 pub struct Certificates {
     clients: Option<Arc<Reloading<clients::Settings>>>,
     peers: Option<Arc<Reloading<peers::Settings>>>,
+    trials: Option<Trials>,
     /// Counts the failed handshakes of the client ports. The transport counts those of the peer port.
     pub failed_handshakes: Counter,
 }
@@ -45,12 +48,9 @@ impl Certificates {
     /// If a file cannot be read, or the other members would reject the certificate.
     pub fn load(clients: Option<ClientTls>, peers: Option<PeerTls>) -> Result<Self, LoadError> {
         let clients = clients.map(|tls| Reloading::new(clients::Settings(tls)));
-        let peers = peers.map(|tls| Reloading::new(peers::Settings(tls)));
-        Ok(Self {
-            clients: clients.transpose().map_err(LoadError::Clients)?,
-            peers: peers.transpose().map_err(LoadError::Peers)?,
-            failed_handshakes: Counter::default(),
-        })
+        let clients = clients.transpose().map_err(LoadError::Clients)?;
+        let peers = peers.map(|tls| Reloading::new(peers::Settings(tls))).transpose().map_err(LoadError::Peers)?;
+        Ok(Self { clients, trials: peers.clone().map(Trials::new), peers, failed_handshakes: Counter::default() })
     }
 
     pub(crate) const fn covers_clients(&self) -> bool {
@@ -78,6 +78,14 @@ impl Certificates {
         let of_clients = self.clients.as_deref().and_then(Reloading::error_of_files);
         let error = of_clients.or_else(|| self.peers.as_deref().and_then(Reloading::error_of_files))?;
         Some(format!("{:#}", anyhow::Error::new(error)))
+    }
+
+    /// Says why a member that starts with the present files could not connect to one of the peers at `addrs`.
+    pub async fn error_with_peers(&self, addrs: &[String]) -> Option<String> {
+        let (addr, error) = self.trials.as_ref()?.failure(addrs).await?;
+        Some(format!(
+            "a handshake with {addr} fails ({error}); every member must trust the old and the new CA before any renews"
+        ))
     }
 
     /// Returns the dates of the certificates in use, each with the name of its setting in the section `tls`.

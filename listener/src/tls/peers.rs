@@ -23,7 +23,7 @@ pub(super) struct Settings(pub(super) settings::PeerTls);
 
 pub(super) struct Configs {
     server: Arc<ServerConfig>,
-    client: Arc<ClientConfig>,
+    pub(super) client: Arc<ClientConfig>,
     name: Option<ServerName<'static>>,
 }
 

@@ -48,6 +48,14 @@ impl<S: Source> Reloading<S> {
         Ok(Arc::new(Self { source, current, state }))
     }
 
+    pub(super) const fn source(&self) -> &S {
+        &self.source
+    }
+
+    pub(super) fn files_in_use(&self) -> Files {
+        self.state.lock().in_use.clone()
+    }
+
     pub(super) fn current(&self) -> Arc<S::Config> {
         Arc::clone(&self.current.lock())
     }

@@ -25,7 +25,7 @@ pub use crate::store::status::{
     AlarmKind, Condition, DigestStatus, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports,
     ResourcePressure, Status,
 };
-use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
+use crate::store::{Engine, Event, Input, Job, LeaderRequest, Op, Ops, Query};
 use crate::system::MemberRecord;
 use crate::users::Principal;
 
@@ -250,7 +250,7 @@ impl Call {
     }
 
     /// Sends a request to the leader.
-    pub fn leader_request<E: LeaderState>(request: &E::Request) -> Self {
+    pub fn leader_request<E: Engine>(request: &impl prost::Message) -> Self {
         Self::LeaderRequest { group: FIRST_GROUP, request: LeaderRequest::new::<E>(request) }
     }
 

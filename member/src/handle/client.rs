@@ -32,11 +32,13 @@ use super::disconnect::{Client, DisconnectSignal};
 use super::files::{FileJob, FileJobs, View};
 use super::gauges::Gauges;
 use super::plain::PlainStores;
+use super::response_pool::ResponsePool;
 use super::stopwatch::Stopwatch;
 use super::watchdog::Watchdog;
 use crate::api::{Header, Output, Reply, Request, RequestError, RequestId, Resend, Status, Timeline, WaitPolicy};
 use crate::handle::calls::{self, TypedCall};
 use crate::limits::LimitValues;
+use crate::limits::RESPONSE_BYTES;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
 
@@ -206,6 +208,7 @@ pub struct MemberClient {
     pub(crate) is_paused: AtomicBool,
     pub(crate) plain: PlainStores,
     gauges: Gauges,
+    responses: ResponsePool,
     watchdog: Watchdog,
     /// When each kind of background work last failed.
     failures: Mutex<BTreeMap<&'static str, Instant>>,
@@ -231,6 +234,10 @@ impl Default for MemberClient {
 impl MemberClient {
     /// Creates an unconnected client. Calls fail with [`RequestError::Stopped`] until [`MemberClient::connect`].
     pub(crate) fn new(limits: LimitValues) -> Self {
+        let gauges = Gauges::new(limits);
+        let responses = ResponsePool::new(gauges.max(RESPONSE_BYTES));
+        let measured = responses.clone();
+        gauges.measure(RESPONSE_BYTES, move || measured.used_bytes() as u64);
         Self {
             clock: Arc::default(),
             port: OnceLock::new(),
@@ -241,7 +248,8 @@ impl MemberClient {
             is_closing: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
             plain: PlainStores::default(),
-            gauges: Gauges::new(limits),
+            gauges,
+            responses,
             watchdog: Watchdog::default(),
             failures: Mutex::default(),
             topology: watch::Sender::default(),
@@ -264,6 +272,11 @@ impl MemberClient {
     /// The member's limits, and their use by the APIs.
     pub const fn gauges(&self) -> &Gauges {
         &self.gauges
+    }
+
+    /// The memory that the responses of all ports share.
+    pub const fn responses(&self) -> &ResponsePool {
+        &self.responses
     }
 
     /// Returns the watchdog, from which the health checks learn whether the member and its ports are running.

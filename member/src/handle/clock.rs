@@ -16,14 +16,21 @@ impl SharedClock {
         *self.0.lock() = Some(clock);
     }
 
-    /// Returns the cluster's time, or `None` until the member knows it. Nothing that is logged may depend on a guess.
+    /// Returns the cluster's time, or `None` while the member does not know it. Nothing that is logged may depend on a guess.
     pub fn known(&self) -> Option<Time> {
-        self.0.lock().map(|clock| clock.at(boot_time()))
+        self.0.lock().and_then(|clock| clock.at(boot_time()))
     }
 
-    /// Like [`Self::known`], but falls back on the system clock.
+    /// Like [`Self::known`], but guesses with the system clock. Once the member has known the time, the guess errs on the
+    /// side of late expiry: log time stands still, and the wall-clock time advances only as far as both own clocks have.
     pub fn now(&self) -> Time {
-        self.known().unwrap_or_else(|| Time { log_ms: wall_ms(), wall_offset_ms: 0 })
+        let Some(clock) = *self.0.lock() else { return Time { log_ms: wall_ms(), wall_offset_ms: 0 } };
+        let now = boot_time();
+        clock.at(now).unwrap_or_else(|| {
+            let last = clock.last_known();
+            let wall_ms = wall_ms().clamp(last.wall_time_ms(), clock.extrapolate(now).wall_time_ms());
+            Time { wall_offset_ms: wall_ms.cast_signed() - last.log_ms.cast_signed(), ..last }
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use triune_transport::GroupId;
 
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
-use crate::store::{Engine, LeaderState};
+use crate::store::Engine;
 use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
@@ -45,7 +45,7 @@ impl<E: Engine> Handle<E> {
     }
 
     /// Makes the member check the permissions of `principal` for each write and read. See
-    /// [`Permissions`](crate::store::Permissions).
+    /// [`Engine::may_apply`].
     #[must_use]
     pub fn by(&self, principal: Principal) -> Self {
         Self { principal: Some(principal), ..self.clone() }
@@ -66,11 +66,8 @@ impl<E: Engine> Handle<E> {
         self.call(Call::read_local::<E>(query)).await
     }
 
-    /// Sends a request to the group's leader. See [`LeaderState::request`].
-    pub async fn leader_request(&self, request: E::Request) -> Result<E::Reply, RequestError>
-    where
-        E: LeaderState,
-    {
+    /// Sends a request to the group's leader. See [`Engine::request`].
+    pub async fn leader_request(&self, request: impl prost::Message) -> Result<E::Reply, RequestError> {
         let call = Call::leader_request::<E>(&request);
         self.call(call).await
     }

@@ -205,6 +205,30 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     Ok(identity)
 }
 
+/// Rejects a list of members for a cluster that has never had any of the others. Its one member would go on alone, while
+/// the operator takes its data for replicated.
+pub(super) fn check_listed_peers(
+    identity: &Identity,
+    settings: &Settings,
+    members: &[MemberRecord],
+) -> Result<(), End> {
+    let name = &settings.name;
+    // After a forced recovery, the settings still list the lost members.
+    let has_formed_alone = identity.listed.len() == 1 && identity.log_salt == 0;
+    let is_alone = members.iter().all(|member| member.name == *name);
+    let others = settings.initial_cluster.iter().map(|(other, _)| other.as_str()).filter(|other| other != name);
+    let others = Vec::from_iter(others);
+    if !has_formed_alone || !is_alone || others.is_empty() {
+        return Ok(());
+    }
+    Err(End::rejected(format!(
+        "data directory {} has a cluster whose only member is {name}, but the settings also list {}. To grow this \
+         cluster, start {name} without them and add them as members. To form a new one, use an empty directory",
+        settings.data_dir.display(),
+        others.join(", ")
+    )))
+}
+
 fn reject_directory(settings: &Settings, error: impl Into<anyhow::Error>) -> End {
     End::rejected(error.into().context(format!("data directory {}", settings.data_dir.display())))
 }

@@ -234,6 +234,7 @@ impl Lifecycle {
         let opened = tokio::task::spawn_blocking(open).await;
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
+        data_dir::check_listed_peers(&formed.identity, settings, &stored.members)?;
         // If the member joined and restarted before it received the member table, it knows no peer to connect to. It
         // then resends its join request, which returns the table. That needs a leader, which may need the vote of a
         // member that has lost its table. So such a member starts immediately, and responds to the peers that connect
@@ -320,7 +321,7 @@ impl Lifecycle {
         member_client.watchdog().arm();
         self.tasks.spawn(send_wall_clock(port.clone()));
         self.tasks.spawn(review_peers(peers, Arc::clone(member_client)));
-        self.tasks.spawn(memory::run(settings.memory, port.clone()));
+        self.tasks.spawn(memory::run(settings.memory, member_client.responses().clone(), port.clone()));
         self.tasks.spawn(allocator::trim_while_short(settings.memory));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));

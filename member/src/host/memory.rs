@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::port::MemberPort;
 use crate::api::Request;
-use crate::handle::Port as _;
+use crate::handle::{Port as _, ResponsePool};
 use crate::internal::process;
 use crate::limits::memory::{MemoryBudget, MemoryUse};
 
@@ -51,10 +51,12 @@ pub fn available_memory() -> MemoryBudget {
 }
 
 /// Reports the use of memory until it is dropped: each second, and whenever it has changed noticeably.
-pub(super) async fn run(budget: MemoryBudget, port: MemberPort) {
+pub(super) async fn run(budget: MemoryBudget, responses: ResponsePool, port: MemberPort) {
     let mut reported: Option<(MemoryUse, Instant)> = None;
     loop {
-        let used = measure(budget);
+        let mut used = measure(budget);
+        // Responses have their own part of the budget, and must not cause the rejection of writes.
+        used.allocated_bytes = used.allocated_bytes.saturating_sub(responses.used_bytes() as u64);
         let is_due = reported.is_none_or(|(last, at)| {
             let change = last.allocated_bytes.abs_diff(used.allocated_bytes);
             let change = change.max(last.resident_bytes.abs_diff(used.resident_bytes));

@@ -120,9 +120,9 @@ crate::settings! {
     pub struct ConsensusSettings: Default {
         /// Consensus protocol: raft, paxos or zab; fixed at bootstrap. Accepts per-group overrides, as in raft,2000=zab
         protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
-        /// Reads that the leader serves under its lease, which relies on --consensus-clock-drift-max: cache-lease (only
-        /// those of the cache), lease (all) or read-index (none)
-        read: ReadMode = read_mode, shared("consensus.read", "consensus-read", "cache-lease").named("MODE");
+        /// How the leader confirms reads: read-index (with a round of messages), cache-lease (those of the cache under a
+        /// lease) or lease (all under a lease). A lease saves a round trip, but trusts the members' clocks never to pause
+        read: ReadMode = read_mode, shared("consensus.read", "consensus-read", "read-index").named("MODE");
         /// Maximum clock drift rate that leader leases tolerate
         drift_ppm: u32 = drift, shared("consensus.clock_drift_max", "consensus-clock-drift-max", "1%").named("PERCENT");
         /// Interval between heartbeats
@@ -181,7 +181,7 @@ fn read_mode(text: &str) -> Parsed<ReadMode> {
         "read-index" => Ok(ReadMode::ReadIndex),
         "cache-lease" => Ok(ReadMode::LeaseOnRequest),
         "lease" => Ok(ReadMode::Lease),
-        _ => Err("cache-lease, lease or read-index"),
+        _ => Err("read-index, cache-lease or lease"),
     }
 }
 

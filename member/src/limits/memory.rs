@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! 0                               5/8          13/16      budget
-//! ├── data, caches and buffers ────┼─────────────┼──────────┤
+//! ├── data, caches and buffers ────┼─ responses ─┼──────────┤
 //!                              allocated      resident
 //! ```
 //! A member is short if either measure reaches its threshold. Neither is sufficient alone. Deletions lower the
 //! allocated bytes immediately, but may leave every page partly used, so that the resident bytes stay. New data of
 //! another size cannot use those gaps, and only the resident bytes show that.
 //!
-//! The rest of the budget is for what cannot be rejected: the writes in progress, reads, deletions and snapshots. With
+//! The rest of the budget is for what cannot be rejected: the writes in progress, deletions and snapshots. With
 //! 7/8 of the budget resident, that reserve is exhausted too.
 
 use crate::limits::Usage;

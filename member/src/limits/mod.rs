@@ -56,6 +56,7 @@ limits! {
         "Maximum number of requests of all stores that wait for a leader or a quorum";
     WAITING_BYTES [] "node.waiting_bytes_max" 128 MiB,
         "Maximum size of the writes of all stores that wait; it is raised to twice the largest request";
+    RESPONSE_BYTES [] "node.response_bytes_max" 3 GiB, "Maximum memory of the responses of all ports, until they are sent";
     AUTH_RECORDS [1] "auth.records_max" 10_000, "Maximum number of users, and of roles";
 }
 

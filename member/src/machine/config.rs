@@ -89,7 +89,7 @@ pub struct MemberLimits {
     pub deferred_flush_every: Nanos,
     /// Replaces `flush_bytes` in the same case. A restart replays about this much. Default 64 MiB.
     pub deferred_flush_bytes: usize,
-    /// The [overhead](crate::store::Persistence::flush_overhead) that a flush may have for each `flush_every` that it has
+    /// The [overhead](crate::store::Engine::flush_overhead) that a flush may have for each `flush_every` that it has
     /// waited. Default 32.
     pub flush_overhead_max: usize,
     /// The longest that a flush waits because of its overhead. Default 1 min.

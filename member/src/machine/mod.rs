@@ -180,7 +180,7 @@ impl Member {
             config: first.replica,
             data_logs,
         };
-        let mut clocks = Clocks::new(node, now, wall_ms, last_time.log_ms);
+        let mut clocks = Clocks::new(node, now, wall_ms, last_time.log_ms, factory.config.election_min);
         if limits.is_read_only {
             clocks.stop_at(last_time);
         }

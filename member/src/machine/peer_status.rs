@@ -3,7 +3,7 @@
 use triune_transport::{Nanos, NodeId};
 
 use crate::api::{Condition, DiskLevel, MemoryLevel, ReplicaProgress};
-use crate::format::time::{Report, Time};
+use crate::format::time::Report;
 use crate::limits::footprint::{Footprint, FootprintLimit};
 
 /// A member's report to one peer. Each replaces the previous one, so a lost one needs no retransmission.
@@ -16,15 +16,8 @@ pub(crate) struct PeerStatus {
     /// The free disk space above [`DiskLevel::Low`]. `None` until it is measured.
     #[prost(uint64, optional, tag = "3")]
     pub(crate) spare_bytes: Option<u64>,
-    /// The sender's system clock, as Unix time in ms.
-    #[prost(uint64, tag = "4")]
-    pub(crate) wall_ms: u64,
-    /// The cluster's log time at the sender, or `None` while its clocks are unset.
-    #[prost(uint64, optional, tag = "5")]
-    pub(crate) log_ms: Option<u64>,
-    /// See [`Time::wall_offset_ms`].
-    #[prost(sint64, tag = "6")]
-    pub(crate) wall_offset_ms: i64,
+    #[prost(message, required, tag = "14")]
+    pub(crate) clocks: Report,
     /// All of the sender's replicas, or none: there can be hundreds, so an unchanged list is sent only once a second.
     #[prost(message, repeated, tag = "7")]
     pub(crate) replicas: Vec<ReplicaProgress>,
@@ -127,13 +120,6 @@ pub(crate) struct HealthReport {
     /// How often the receiver's link to the sender has closed.
     #[prost(uint32, tag = "7")]
     pub(crate) breaks: u32,
-}
-
-impl PeerStatus {
-    pub(crate) fn clocks(&self) -> Report {
-        let time = self.log_ms.map(|log_ms| Time { log_ms, wall_offset_ms: self.wall_offset_ms });
-        Report { wall_ms: self.wall_ms, time }
-    }
 }
 
 impl Availability {

@@ -179,6 +179,8 @@ pub(super) enum ToReplicator {
 pub(super) enum ToClock {
     /// The system clock read `ms`, as Unix time, when the monotonic clock read `at`.
     Wall { ms: u64, at: Nanos },
+    /// Only time has passed.
+    Review,
     /// A peer's clocks.
     Report(NodeId, Report),
     /// The time of the last applied command. `is_end` if this member leads and has applied its whole log.

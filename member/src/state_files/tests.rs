@@ -9,8 +9,8 @@ use triune_storage::{Fate, MemDisk, MemStore, OpenMode, StoreBatch, StoreView, T
 
 use super::*;
 use crate::store::{
-    Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload,
-    Persistence, Properties, Setup, Step, Ticket, Weight,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Operation, Origin, Outcome, Payload, Properties, Setup,
+    Step, Ticket, Weight,
 };
 
 /// A store that does nothing but give its groups the queue's kind of state file.
@@ -41,7 +41,6 @@ impl Engine for Chunks {
     type Stored = ();
 
     const PROPERTIES: Properties = Properties { file_tables: &[SEGMENTS], ..Properties::new(&[RECORDS, TOPICS]) };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE.with_persistence();
 
     fn load(_: &Arc<dyn OrderedStore>) -> Result<(), StateError> {
         Ok(())
@@ -66,9 +65,7 @@ impl Engine for Chunks {
     fn digest(&self) -> u64 {
         0
     }
-}
 
-impl Persistence for Chunks {
     fn open_file(
         group: GroupId,
         rows: &Arc<dyn OrderedStore>,

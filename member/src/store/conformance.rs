@@ -49,7 +49,7 @@ where
         let mut subject = Replica::<E>::open(Arc::new(MemStore::new()), Nanos::from_secs(9_999));
         for index in (1..=ENTRIES).map(Index) {
             let mut op = draw(&mut rng);
-            if (E::CAPABILITIES.admit)(&mut op, &E::Settings::default(), &mut rng).is_err() {
+            if E::admit(&mut op, &E::Settings::default(), &mut rng).is_err() {
                 continue;
             }
             let at = format!("seed {seed}, entry {}, {op:?}", index.0);
@@ -107,18 +107,18 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     fn apply(&mut self, origin: &Origin, op: E::Op, others_hold: Option<bool>) -> Outcome<E::Reply> {
         let mut cx = Context::new(self.now);
         let mut outcome = match others_hold {
-            None => (E::CAPABILITIES.apply)(&mut self.store, &mut cx, origin, op),
+            None => E::apply(&mut self.store, &mut cx, origin, op),
             Some(others_hold) => {
-                let branch = Branch::of((E::CAPABILITIES.compares_hold)(&self.store, origin, &op)? && others_hold);
-                (E::CAPABILITIES.check)(&self.store, origin, &op, branch)?;
+                let branch = Branch::of(E::compares_hold(&self.store, origin, &op)? && others_hold);
+                E::check(&self.store, origin, &op, branch)?;
                 self.store.execute(&mut cx, origin, op, branch)
             }
         };
         while matches!(outcome, Ok(Step::Paused)) {
-            outcome = (E::CAPABILITIES.resume)(&mut self.store, &mut cx);
+            outcome = E::resume(&mut self.store, &mut cx);
         }
         assert!(others_hold.is_none() || matches!(outcome, Ok(Step::Done(_))), "{origin:?}: checked, but not done");
-        (E::CAPABILITIES.turn)(&mut self.store, &mut cx).unwrap();
+        E::turn(&mut self.store, &mut cx).unwrap();
         outcome
     }
 
@@ -128,10 +128,10 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         if let Some(answer) = self.store.read(&mut cx, ticket, query)? {
             return Ok(Some(answer));
         }
-        while (E::CAPABILITIES.next_turn)(&self.store) == Some(Nanos::ZERO) {
-            (E::CAPABILITIES.turn)(&mut self.store, &mut cx)?;
+        while E::next_turn(&self.store) == Some(Nanos::ZERO) {
+            E::turn(&mut self.store, &mut cx)?;
         }
-        (E::CAPABILITIES.cancel)(&mut self.store, &[ticket].into());
+        E::cancel(&mut self.store, &[ticket].into());
         let answer = cx.effects.into_iter().find_map(|effect| match effect {
             Effect::Reply(to, result) if to == ticket => Some(result),
             _ => None,
@@ -151,7 +151,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         if outcome == FlushOutcome::Durable {
             self.rows.commit(std::mem::take(&mut self.rejected)).unwrap();
         }
-        (E::CAPABILITIES.rows_done)(&mut self.store, &mut Context::new(self.now), outcome);
+        E::rows_done(&mut self.store, &mut Context::new(self.now), outcome);
     }
 
     fn restart(mut self, upto: Index) -> Self {

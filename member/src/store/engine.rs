@@ -5,36 +5,44 @@
 //! The member calls `load` and `new` at its start, `execute` on every member for each write, `read` on one member for each
 //! read, and `take_rows` for each flush.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Capabilities, KeptReplies};
-use crate::error::{RequestError, StateError};
+use super::status::Status;
+use super::{BackupGuard, Groups, KeptReplies, LeaderReply, LeaderRequest};
+use crate::error::{AuthError, RequestError, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::format::rewind::{Jump, Rewound};
 use crate::format::time::Time;
 use crate::ids::{CommandId, Ticket};
-use crate::limits::footprint::Allowance;
+use crate::limits::LimitValues;
+use crate::limits::footprint::{Allowance, Footprint, FootprintLimit};
+use crate::placement::Stripe;
+use crate::random::Rng;
+use crate::users::Account;
 use crate::value::Message;
 use crate::version::ClusterVersion;
 
-/// The replicated state of one store in one group. What only some stores need is in optional traits: see [`Capabilities`].
+/// The replicated state of one store in one group. The methods with a default are hooks that only some stores need.
+/// The member calls all of them, so to override one is to opt in.
 ///
 /// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
 ///    [`Context::now`], a [`Ticket`] or a local setting.
 /// 2. A rejected operation changes no data.
-/// 3. A store rejects operations in [`check`](super::Preconditions::check). `execute` may reject only the first
+/// 3. A store rejects operations in [`check`](Engine::check). `execute` may reject only the first
 ///    operation of an entry, because no store has changed before it.
 /// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
 /// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
 ///
 /// [`conformance`](super::conformance) tests rules 1 to 4. A [`Failure::Rejected`] goes to the client, and any other
 /// error stops the member.
+#[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// A write. It goes through the log.
     type Op: Operation;
@@ -42,7 +50,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     type Query: Message;
     /// The result of an operation or a query.
     type Reply: Message;
-    /// A one-way message from this member's process, for [`LocalWork::input`](super::LocalWork::input).
+    /// A one-way message from this member's process, for [`Engine::input`].
     type Input: fmt::Debug + Send + 'static;
     /// A one-way message to this member's process. See [`Context::emit`].
     type Event: fmt::Debug + Send + 'static;
@@ -53,8 +61,6 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// The store's tables, and what else the member must know about it.
     const PROPERTIES: Properties;
-    /// The optional traits that the store implements. The member calls no others, so each `impl` needs its entry here.
-    const CAPABILITIES: Capabilities<Self>;
 
     /// Reads the rows. This may take long: while the member serves, it runs on another thread.
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError>;
@@ -75,7 +81,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     ) -> Outcome<Self::Reply>;
     /// Encodes a reply of `execute` for an operation that [keeps replies](Operation::keeps_replies). Returns `None` if
     /// it cannot be kept, or needs more than `bytes_max`.
-    fn encode_reply(_reply: &Self::Reply, _bytes_max: usize) -> Option<Bytes> {
+    fn encode_reply(reply: &Self::Reply, bytes_max: usize) -> Option<Bytes> {
         None
     }
     /// Serves a query, or returns `None` and responds later with [`Context::reply`].
@@ -88,6 +94,225 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     ///
     /// It is called a few times a second, so keep it up to date in `execute` instead of computing it here.
     fn digest(&self) -> u64;
+
+    // Admission: validates calls at the member that the client called.
+
+    /// Validates and completes an operation before it is proposed.
+    fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), RequestError> {
+        Ok(())
+    }
+    /// Validates a query. `corrupt` is true while the CORRUPT alarm is active.
+    fn admit_query(query: &Self::Query, settings: &Self::Settings, corrupt: bool) -> Result<(), RequestError> {
+        if corrupt { Err(RequestError::Corrupt) } else { Ok(()) }
+    }
+    /// Whether the query continues an earlier one. Those are still served during a shutdown.
+    fn is_continuation(query: &Self::Query) -> bool {
+        false
+    }
+
+    // Permissions: lets users without the role `root` call the store.
+
+    /// Denies `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`]. It is called at
+    /// apply, so it is part of the log's format.
+    fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), RequestError> {
+        Err(AuthError::PermissionDenied.into())
+    }
+    /// Whether a user without the role `root` may make a read. It is called when the read is served, and not for a
+    /// continuation.
+    fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
+        false
+    }
+
+    // Preconditions: in an entry for several stores, all run `compares_hold`, then all run `check`, and only then `execute`.
+
+    /// Precedes `compares_hold`. A store that has lent its state to another thread takes it back here.
+    fn before_entry(&mut self) {}
+    /// Evaluates the operation's compares. An entry takes its success branch if they hold in all its stores.
+    fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
+        Ok(true)
+    }
+    /// Rejects the operation if its `branch` cannot run. No store of the entry changes then.
+    fn check(&self, origin: &Origin, op: &Self::Op, branch: Branch) -> Result<(), Failure> {
+        Ok(())
+    }
+    /// Applies an operation that is alone in its entry. Override it if the separate steps would repeat work.
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Reply> {
+        self.before_entry();
+        let branch = Branch::of(self.compares_hold(origin, &op)?);
+        self.check(origin, &op, branch)?;
+        self.execute(cx, origin, op, branch)
+    }
+
+    // Long operations, which take several turns.
+
+    /// Continues after `Step::Paused`, once per turn. In between, only the result of [`Context::offload`] reaches
+    /// any store.
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Reply> {
+        unreachable!("a store that returns `Step::Paused` implements `resume`")
+    }
+    /// Whether the paused operation waits for [`Context::offload`]. The member then takes no turns on its behalf.
+    fn awaits_input(&self) -> bool {
+        false
+    }
+
+    // Local work between entries. None of it runs on all members at the same index, except for the notices that say so.
+
+    /// Drops the deferred responses whose clients no longer wait. Some of the tickets may belong to other stores.
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
+    /// Handles a message from this member's process, or the result of [`Context::offload`].
+    fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
+    /// Handles a change in the group or the member.
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {}
+    /// Does a slice of local work. Runs at the end of each turn that has called a method with `&mut self`, or has
+    /// reached a deadline of the group.
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        Ok(())
+    }
+    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over. The member caches the result, and that
+    /// of `next_tick`, until it calls a method with `&mut self`.
+    fn next_turn(&self) -> Option<Nanos> {
+        None
+    }
+
+    // Persistence: `take_rows` and `rows_done` enclose each flush.
+
+    /// Wraps a group's rows in a state file that keeps large values (chunks) in its own files on `disk`. At most one
+    /// store of a member does this.
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        Ok(None)
+    }
+    /// Frees the bulk of the state, so that a snapshot's state fits in memory. Until the `install` that follows, the
+    /// store gets no entry, query, input, turn or flush. Notices, `report` and `coordinate` continue.
+    fn unload(&mut self) {}
+    /// Whether the flush may come later than usual, for more time and more entries. It is called after each entry that
+    /// has only an operation of this store. That pays off if later changes replace earlier rows, and if the store calls
+    /// [`Context::request_flush`] before its rows take too much memory.
+    fn can_defer_flush(&self) -> bool {
+        false
+    }
+    /// The memory of the rows that wait for `take_rows`, if that can be more than the size of their entries. The member
+    /// slows its writers while too much waits behind a flush. It is called after every batch of entries, so it must be quick.
+    fn unflushed_bytes(&self) -> usize {
+        0
+    }
+    /// The number of things, such as partitions, for which the next flush adds rows however little each has changed. The
+    /// more there are, the longer a flush waits for further bytes. `None` forbids that wait.
+    fn flush_overhead(&self) -> Option<usize> {
+        Some(0)
+    }
+    /// Completes the flush that `take_rows` began.
+    fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {}
+    /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
+    fn is_removing_rows(&self) -> bool {
+        false
+    }
+
+    // Resources: the limits that a store obeys, and the space that it takes.
+
+    /// Sets the group's replicated limits. Called after `new` and `install`, and each entry that changes them.
+    fn set_limits(&mut self, limits: &LimitValues) {}
+    /// The bytes in group 0 that count against the member's quota. See [`Space::Quota`].
+    fn quota_bytes(&self) -> u64 {
+        0
+    }
+    /// The bytes that a replica of this store takes on disk. The sum over the stores of a data group decides where it fits.
+    fn stored_bytes(&self) -> u64 {
+        0
+    }
+    /// The memory that a replica of this store takes. Like `stored_bytes`, it is called after every batch of
+    /// entries, so it must be quick.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+    /// What this group counts against the [limit that a member's replicas share](crate::limits::footprint), or `None` if
+    /// it has never had data. In a cluster with data groups, it is called at the leader after each turn of the group. The
+    /// store gets [`Notice::Allowance`] in return. At most one store of a member has footprints.
+    fn footprint(&self) -> Option<Footprint> {
+        None
+    }
+    /// This member's limit on the sum of the footprints. It is called in group 0, also at a follower.
+    fn footprint_limit(&self) -> Option<FootprintLimit> {
+        None
+    }
+    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`].
+    /// It runs in every turn of a busy member.
+    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
+        false
+    }
+
+    // Diagnostics, for operators and simulators.
+
+    /// Adds this store's stats. It is called every few seconds for every group, so it must be quick.
+    fn report(&self, status: &mut Status) {}
+    /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
+    fn check_invariants(&self) {}
+
+    // Revisions.
+
+    /// A counter of changes for the header of every response. At most one store of a member has one.
+    fn revision(&self) -> i64 {
+        0
+    }
+    /// Reads the [`Self::revision`] from the rows of group 0, without loading them. It describes a backup.
+    fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
+        Ok(0)
+    }
+
+    // Several groups: for a store whose state in one group refers to another.
+
+    /// Does the work that concerns several groups, if there are several. A store that only group 0 has gets it too.
+    ///
+    /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
+    /// A read that is served immediately does not count. Work that waits for a time needs [`Engine::next_turn`].
+    fn coordinate(groups: &mut impl Groups<Self>) {}
+    /// Handles what the leader of a data group has [published](Context::publish). Every store of group 0 gets it.
+    fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
+    /// The data groups over which the store divides its load evenly. It is called in group 0 after every batch of
+    /// entries, so it must be quick. At most one store of a member has a stripe.
+    fn stripe(&self) -> Stripe {
+        Stripe::default()
+    }
+    /// How a backup keeps this store consistent across groups. A store whose groups are independent needs no guard.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        None
+    }
+
+    // The leader's state, such as lease timers. It starts empty in every term.
+
+    /// Begins a term: this member leads, and has applied everything that earlier leaders committed.
+    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
+    /// The term is over. Prepared commands get no `conclude`.
+    /// They may still be applied, but only before the next `begin` on any member.
+    fn end(&mut self, cx: &mut Context<Self>) {}
+
+    /// Responds to a request that only the leader can serve, with [`LeaderRequest::serve`]. A quorum has confirmed the
+    /// leadership since the request arrived. It may arrive more than once.
+    fn request(&mut self, cx: &mut Context<Self>, request: &LeaderRequest) -> LeaderReply<Bytes> {
+        LeaderReply::Retry
+    }
+    /// Decodes the response of `request`, at the member that the client called.
+    fn decode_response(response: Bytes) -> Option<Self::Reply> {
+        None
+    }
+    /// When `tick` must run next.
+    fn next_tick(&self) -> Option<Nanos> {
+        None
+    }
+    /// Runs the leader's timers, for example to propose an expiry.
+    fn tick(&mut self, cx: &mut Context<Self>) {}
+
+    /// Returns the operation to log in place of `op`, or `None` and passes it to [`Context::prepared`] later. It is
+    /// called only with [`Operation::NEEDS_PREPARE`]. The command is proposed in this term or not at all. To reject,
+    /// log an operation that `check` rejects.
+    fn prepare(&mut self, cx: &mut Context<Self>, id: CommandId, op: Self::Op) -> Option<Self::Op> {
+        Some(op)
+    }
+    /// Called after each `prepare`, once the whole entry is applied or the command is known to have no effect.
+    fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId) {}
 }
 
 /// The constants of a store. Start from [`Properties::new`], which has the defaults.
@@ -98,14 +323,14 @@ pub struct Properties {
     /// The `tables` whose writes are scattered over their keys, and which are seldom read after `load`. The member keeps
     /// them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
     pub scattered_tables: &'static [Table],
-    /// The tables that [`Persistence::open_file`](super::Persistence::open_file) needs for itself. They are not part of
+    /// The tables that [`Engine::open_file`] needs for itself. They are not part of
     /// the state.
     pub file_tables: &'static [Table],
     /// Whether the [data groups](crate::placement) have this store too. If false, only group 0 has it.
     pub in_every_group: bool,
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
     /// uses it, because a member that still lacks it stops at its first operation. With several groups, a backup
-    /// uses each store that has a [freeze](super::BackupGuard::Freeze), so take none until all members have the store.
+    /// uses each store that has a [freeze](BackupGuard::Freeze), so take none until all members have the store.
     pub can_be_added: bool,
     /// The maximum time that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     pub wait_max: Nanos,
@@ -141,7 +366,7 @@ impl Properties {
 pub trait Operation: Message {
     /// The field numbers reserved for this store. A number is never reused. Those from 1,000 on are free for your own.
     const NUMBERS: RangeInclusive<u32>;
-    /// Whether the leader must pass this store's operations to [`LeaderState::prepare`](super::LeaderState::prepare) first.
+    /// Whether the leader must pass this store's operations to [`Engine::prepare`] first.
     const NEEDS_PREPARE: bool = false;
 
     /// Calls [`Body::put_field`] once. Large values go into [`Body::sections`], which are not copied.
@@ -218,7 +443,7 @@ pub enum Space {
     /// The operation counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
     Quota,
     /// The operation must leave free disk space for other writes. It is rejected while disks are low, or while
-    /// [`Resources::is_full`](super::Resources::is_full).
+    /// [`Engine::is_full`].
     Spare,
 }
 
@@ -259,7 +484,7 @@ pub enum Notice {
     /// This member could not serve requests for this long, because of large entries, a pause, its disk or an
     /// unresponsive majority. The time must not count against any client.
     Stalled(Nanos),
-    /// The [footprint](super::Resources::footprint) that the group may have has changed. It differs between members.
+    /// The [footprint](Engine::footprint) that the group may have has changed. It differs between members.
     Allowance(Allowance),
     /// The member is [read-only](crate::host::Host::is_read_only), so log time is frozen. It follows `new`.
     ReadOnly,
@@ -299,7 +524,7 @@ pub enum Step<A> {
     /// Like `Deferred`, but the response needs only long work at this member, such as a read. So the call has no
     /// deadline any more.
     Reading,
-    /// The operation is half applied. The member calls [`Resumable::resume`](super::Resumable::resume) in each following turn, until it is done.
+    /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
     Paused,
 }
 
@@ -317,7 +542,7 @@ pub enum Failure {
 /// How soon a store needs the flush that it [requests](Context::request_flush).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushPriority {
-    /// Like `Background`, but it waits for more bytes while the [overhead](super::Persistence::flush_overhead) of all stores in the
+    /// Like `Background`, but it waits for more bytes while the [overhead](Engine::flush_overhead) of all stores in the
     /// same file is high. Nothing needs this flush, but a smaller one delays the log less.
     IfEfficient,
     /// Within a tenth of the usual interval.
@@ -401,7 +626,7 @@ impl<E: Engine> Context<E> {
         self.effects.push(Effect::Emit(event));
     }
 
-    /// Runs `work` on another thread. Its result comes back through [`LocalWork::input`](super::LocalWork::input), even while an entry is paused.
+    /// Runs `work` on another thread. Its result comes back through [`Engine::input`], even while an entry is paused.
     /// Nothing waits for it at a shutdown.
     pub fn offload(&mut self, work: impl FnOnce() -> E::Input + Send + 'static) {
         self.effects.push(Effect::Offload(Job::new(work)));
@@ -420,5 +645,22 @@ impl<E: Engine> Context<E> {
     /// Adds a result of the current entry to the group's digest. For stores that keep no digest of their own.
     pub fn chain(&mut self, result: u64) {
         self.effects.push(Effect::Chain(result));
+    }
+
+    /// Proposes an operation in this term or not at all. The store learns of success only by applying it.
+    pub fn propose(&mut self, op: E::Op) {
+        self.effects.push(Effect::Propose(op));
+    }
+
+    /// Sends `gossip` to [`Engine::on_gossip`] on every other member, if this one leads a data group. They get the last
+    /// gossip of a term soon, and may miss earlier ones. Keep it small, and publish again in [`Engine::begin`]. At most
+    /// one store of a member publishes.
+    pub fn publish(&mut self, gossip: Bytes) {
+        self.effects.push(Effect::Publish(gossip));
+    }
+
+    /// Completes a deferred [`Engine::prepare`].
+    pub fn prepared(&mut self, id: CommandId, op: E::Op) {
+        self.effects.push(Effect::Prepared(id, op));
     }
 }

@@ -8,11 +8,9 @@ use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
-use prost::Message as _;
 
 use super::KeptReplies;
 use super::engine::{Engine, Operation, Space, Weight};
-use super::optional::LeaderState;
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
 use crate::store::status::{GroupStatus, Status};
 use crate::users::Principal;
@@ -143,11 +141,7 @@ pub struct Query {
 impl Query {
     /// Addresses `query` to the store `E`.
     pub fn new<E: Engine>(query: E::Query) -> Self {
-        Self {
-            store: id_of::<E>(),
-            is_continuation: (E::CAPABILITIES.is_continuation)(&query),
-            value: Value::new(query),
-        }
+        Self { store: id_of::<E>(), is_continuation: E::is_continuation(&query), value: Value::new(query) }
     }
 
     /// Returns `None` for a query to another store.
@@ -155,7 +149,7 @@ impl Query {
         self.value.get().filter(|_| self.store == id_of::<E>())
     }
 
-    /// Whether the query fetches the next part of an earlier one, according to [`is_continuation`](super::Admission::is_continuation).
+    /// Whether the query fetches the next part of an earlier one, according to [`is_continuation`](super::Engine::is_continuation).
     pub const fn is_continuation(&self) -> bool {
         self.is_continuation
     }
@@ -170,14 +164,36 @@ pub struct LeaderRequest {
 
 impl LeaderRequest {
     /// Addresses `request` to the store `E`.
-    pub(crate) fn new<E: LeaderState>(request: &E::Request) -> Self {
+    pub(crate) fn new<E: Engine>(request: &impl prost::Message) -> Self {
         Self { store: id_of::<E>(), body: request.encode_to_vec().into() }
     }
 
-    /// Decodes a copy. Returns `None` if the request is malformed, or for another store.
-    pub fn get<E: LeaderState>(&self) -> Option<E::Request> {
-        if self.store == id_of::<E>() { E::Request::decode(self.body.clone()).ok() } else { None }
+    /// Decodes a copy. Returns `None` if the request is malformed.
+    pub fn get<Q: prost::Message + Default>(&self) -> Option<Q> {
+        Q::decode(self.body.clone()).ok()
     }
+
+    /// Decodes the request for `respond`, and encodes the response.
+    pub fn serve<Q, R>(&self, respond: impl FnOnce(Q) -> LeaderReply<R>) -> LeaderReply<Bytes>
+    where
+        Q: prost::Message + Default,
+        R: prost::Message,
+    {
+        match self.get().map(respond) {
+            Some(LeaderReply::Now(response)) => LeaderReply::Now(response.encode_to_vec().into()),
+            // A request that does not decode may come from a newer version, which a later leader has.
+            Some(LeaderReply::Retry) | None => LeaderReply::Retry,
+        }
+    }
+}
+
+/// What the leader does with a request.
+#[derive(Debug, PartialEq)]
+pub enum LeaderReply<R> {
+    /// The leader sends this response.
+    Now(R),
+    /// The request is resent shortly.
+    Retry,
 }
 
 /// A one-way message to any store.

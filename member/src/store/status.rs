@@ -15,7 +15,7 @@ pub struct Header {
     pub cluster_id: u64,
     /// This member's etcd ID. 0 until the member table lists it.
     pub member_id: u64,
-    /// The group's [revision](crate::store::Revisioned::revision) when the response was generated.
+    /// The group's [revision](crate::store::Engine::revision) when the response was generated.
     pub revision: i64,
     /// The term, ballot or epoch of this member's replica.
     pub raft_term: u64,

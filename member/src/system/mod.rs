@@ -37,8 +37,7 @@ use crate::random::mix;
 use crate::store::list::StoreList;
 use crate::store::status::{AlarmKind, Status};
 use crate::store::{
-    Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, LocalWork, Notice, Origin,
-    Outcome, Permissions, Preconditions, Properties, Rng, Setup, Step,
+    Branch, Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Properties, Rng, Setup, Step,
 };
 use crate::users::Account;
 use crate::version::ClusterVersion;
@@ -106,12 +105,6 @@ impl Engine for SystemStore {
 
     // The system tables share this table with the group's applied state.
     const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[META_TABLE]) };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
-        .with_admission()
-        .with_permissions()
-        .with_preconditions()
-        .with_local_work()
-        .with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<System, StateError> {
         System::read(&*rows.view()?)
@@ -153,9 +146,7 @@ impl Engine for SystemStore {
     fn digest(&self) -> u64 {
         0
     }
-}
 
-impl Admission for SystemStore {
     fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), RequestError> {
         let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         match op {
@@ -170,15 +161,11 @@ impl Admission for SystemStore {
     fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), RequestError> {
         Ok(())
     }
-}
 
-impl Permissions for SystemStore {
     fn may_read(&self, _: &Account, query: &Query) -> bool {
         matches!(query, Query::MemberList | Query::Alarms { .. })
     }
-}
 
-impl Preconditions for SystemStore {
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
         self.apply_op(cx, origin, op)
     }
@@ -186,9 +173,7 @@ impl Preconditions for SystemStore {
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(RequestError::Invalid("the system tables cannot commit together with other stores".into()).into())
     }
-}
 
-impl LocalWork for SystemStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.waiting_changes.retain(|(ticket, _)| !tickets.contains(ticket));
     }
@@ -198,9 +183,7 @@ impl LocalWork for SystemStore {
             self.cluster_version = version;
         }
     }
-}
 
-impl Diagnostics for SystemStore {
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
         status.cluster_version = self.cluster_version;

@@ -18,8 +18,8 @@ use crate::ids::Ticket;
 use crate::limits::{self, LimitValues};
 use crate::store::status::Status;
 use crate::store::{
-    Admission, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushPriority, Operation,
-    Origin, Outcome, Preconditions, Properties, Resources, Setup, Step, Weight,
+    Branch, Context, Deferrable, Engine, Failure, FlushPriority, Operation, Origin, Outcome, Properties, Setup, Step,
+    Weight,
 };
 use crate::users::{Accounts, Op, RowKey, TABLE, Token};
 
@@ -67,8 +67,6 @@ impl Engine for UserStore {
     type Stored = Accounts;
 
     const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[TABLE]) };
-    const CAPABILITIES: Capabilities<Self> =
-        Capabilities::NONE.with_admission().with_preconditions().with_resources().with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Accounts, StateError> {
         Accounts::read(&*rows.view()?)
@@ -100,16 +98,12 @@ impl Engine for UserStore {
     fn digest(&self) -> u64 {
         self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
     }
-}
 
-impl Admission for UserStore {
     /// Admits every read: an operator must be able to log in while an alarm is active, in order to clear it.
     fn admit_query(_: &UserQuery, (): &(), _corrupt: bool) -> Result<(), RequestError> {
         Ok(())
     }
-}
 
-impl Preconditions for UserStore {
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<UserReply> {
         // The log only carries a token to the APIs of all members. It is not stored, so a restart or a snapshot can
         // lose it. Its client then logs in again.
@@ -133,15 +127,11 @@ impl Preconditions for UserStore {
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
         Err(RequestError::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
-}
 
-impl Resources for UserStore {
     fn set_limits(&mut self, limits: &LimitValues) {
         self.records_max = limits.len(limits::AUTH_RECORDS);
     }
-}
 
-impl Diagnostics for UserStore {
     fn report(&self, status: &mut Status) {
         let [users, roles] = self.accounts.counts();
         status.usage.record(limits::AUTH_RECORDS.name, users.max(roles) as u64, self.records_max as u64);

@@ -11,7 +11,9 @@ mod table;
 mod tests;
 
 pub use self::permissions::{Access, Names, Resource};
-pub use self::records::{Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, Scram, Token, User};
+pub use self::records::{
+    BUILT_IN_ROLES, Claims, Op, Password, Permission, Principal, ROOT, Role, SUBJECT_PREFIX, Scram, Token, User,
+};
 pub use self::rows::TABLE;
 pub(crate) use self::table::RowKey;
 pub use self::table::{Account, Accounts};

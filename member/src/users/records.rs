@@ -7,6 +7,8 @@ use prost::Message;
 
 /// The name of the user that must exist while authentication is enabled, and of the role that has all permissions.
 pub const ROOT: &str = "root";
+/// The roles other than [`ROOT`] whose names alone grant something.
+pub const BUILT_IN_ROLES: [&str; 2] = ["monitor", "auditor"];
 
 /// Begins the name of every subject, a client that has logged in with a token of an OpenID Connect issuer. No password
 /// and no certificate logs in under such a name, so a subject is never mistaken for a local user.

@@ -29,6 +29,7 @@ use super::dispatch::{Output, authorize, dispatch};
 use super::frames::{Closed, Frames, HTTP_GET, frame_bytes_max};
 use super::permissions::Permissions;
 use super::pipeline_order::{PipelineChain, PipelineOrder};
+use super::response_budget::ResponseBudget;
 use super::session::Session;
 use super::throttle::{QuotaBucket, QuotaPermit, WAIT_MAX};
 use super::{KafkaApi, LEADER_WAIT_MAX, Shared, embedded, recording, request_stamp};
@@ -43,7 +44,7 @@ pub(super) struct Connection<'a, S> {
     kafka: &'a KafkaApi,
     session: Session<'a>,
     frames: Frames<'a, S>,
-    output: Output<'a>,
+    output: Output,
     /// The connection's slot in the listener, which is notified when the client has logged in.
     slot: ConnectionSlot,
     /// The members that were down at the last Fetch, for a workaround for kafkajs in `handle_protected`. `None` after
@@ -90,11 +91,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     pub(super) fn new(kafka: &'a KafkaApi, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
         let frames = Frames::new(stream, &kafka.large_frames);
         let session = Session::new(&kafka.shared.logins, client);
+        let reader = kafka.shared.member_client.responses().reader("kafka", Some(client.remote));
         Self {
             kafka,
             session,
             frames,
-            output: Output::default(),
+            output: Output {
+                writer: Writer::default(),
+                budget: ResponseBudget::new(reader, kafka.shared.metrics.clone()),
+            },
             slot: client.slot.clone(),
             members_down: (!embedded::is_caller()).then(Vec::new),
             permit: None,
@@ -179,7 +184,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             connection.before_response(self.kafka.shared.progress.now(), || self.frames.is_quiet())
         });
 
-        let sent = self.frames.write(&self.output.writer, self.output.reservation.take()).await?;
+        self.output.budget.charge(self.output.writer.output_bytes());
+        let sent = self.frames.write(&self.output.writer, || self.output.budget.stalled()).await?;
+        self.output.budget.release();
         self.kafka.shared.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
         outcome
@@ -379,7 +386,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             }
             let sent = tokio::select! {
                 biased;
-                sent = self.frames.write(&served.responses, None) => sent?,
+                sent = self.frames.write(&served.responses, std::future::pending) => sent?,
                 never = pipelines.keep_serving() => match never {},
             };
             self.kafka.shared.metrics.sent_bytes.inc_by(sent as u64);

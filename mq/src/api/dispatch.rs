@@ -3,7 +3,6 @@
 //! What depends on the connection stays here: its permissions, its quota, and the workarounds for its client library.
 
 use bytes::Bytes;
-use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use super::configs::Omitted;
@@ -11,6 +10,7 @@ use super::errors::without_storage_error;
 use super::frames::Closed;
 use super::offsets_topic::ViewFetch;
 use super::permissions::Permissions;
+use super::response_budget::ResponseBudget;
 use super::session::Session;
 use super::topic_ids::{name_topics, unnamed};
 use super::{KafkaApi, recording, request_stamp};
@@ -20,20 +20,18 @@ use crate::wire::{
 };
 
 /// The responses that are not written yet.
-#[derive(Default)]
-pub(super) struct Output<'a> {
+pub(super) struct Output {
     pub(super) writer: Writer,
-    /// The responses' share of the budget for fetched records.
-    pub(super) reservation: Option<SemaphorePermit<'a>>,
+    pub(super) budget: ResponseBudget,
 }
 
 /// Runs one request, other than a Produce or a login, and writes its response.
-pub(super) async fn dispatch<'a>(
-    kafka: &'a KafkaApi,
+pub(super) async fn dispatch(
+    kafka: &KafkaApi,
     session: &mut Session<'_>,
     header: &RequestHeader,
     request: Request,
-    Output { writer: out, reservation }: &mut Output<'a>,
+    Output { writer: out, budget }: &mut Output,
 ) -> Result<(), Closed> {
     let KafkaApi { produce, list_offsets, metadata, consumer_groups, transactions, share, share_admin, .. } = kafka;
     let KafkaApi { topics, partitions, configs, describe, quotas, acls, users, .. } = kafka;
@@ -45,7 +43,7 @@ pub(super) async fn dispatch<'a>(
             unreachable!("the connection serves these itself")
         }
 
-        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, reservation).await?),
+        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, budget).await?),
         Request::OffsetForLeaderEpoch(request) => {
             out.response(header, &list_offsets.epoch_ends(permissions, request).await)
         }
@@ -153,7 +151,7 @@ pub(super) async fn dispatch<'a>(
         // The futures of these two are large, and are boxed. Otherwise the task of every connection would grow to their
         // size.
         Request::ShareFetch(request) => {
-            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, reservation)).await)
+            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, budget)).await)
         }
         Request::ShareAcknowledge(request) => {
             out.response(header, &Box::pin(share.share_acknowledge(permissions, request)).await)
@@ -228,12 +226,12 @@ pub(super) async fn dispatch<'a>(
 }
 
 /// Serves a Fetch within its quota. The permissions are checked again after the long poll, in case they were revoked.
-async fn fetch<'a>(
-    kafka: &'a KafkaApi,
+async fn fetch(
+    kafka: &KafkaApi,
     session: &mut Session<'_>,
     header: &RequestHeader,
     mut request: FetchRequest,
-    reservation: &mut Option<SemaphorePermit<'a>>,
+    budget: &mut ResponseBudget,
 ) -> Result<FetchResponse, Closed> {
     let bucket = kafka.quotas.throttle.bucket(&session.principal.name, header);
     if let Some(bucket) = &bucket {
@@ -245,7 +243,7 @@ async fn fetch<'a>(
     let ids = name_topics(&kafka.shared.router, by_id).await;
     let view = ViewFetch::take(&mut request, crate::OFFSETS_TOPIC);
     let audit_view = ViewFetch::take(&mut request, crate::AUDIT_TOPIC);
-    let response = kafka.fetch.fetch(&authorize(session, header.key)?, request, reservation).await;
+    let response = kafka.fetch.fetch(&authorize(session, header.key)?, request, budget).await;
     let permissions = authorize(session, header.key)?;
     let mut response = kafka.fetch.without_revoked(&permissions, response);
     if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
@@ -274,14 +272,14 @@ async fn fetch<'a>(
     Ok(response)
 }
 
-async fn share_fetch<'a>(
-    kafka: &'a KafkaApi,
+async fn share_fetch(
+    kafka: &KafkaApi,
     session: &mut Session<'_>,
     header: &RequestHeader,
     request: ShareFetchRequest,
-    reservation: &mut Option<SemaphorePermit<'a>>,
+    budget: &mut ResponseBudget,
 ) -> ShareFetchResponse {
-    let mut response = kafka.share.share_fetch(session, request, reservation).await;
+    let mut response = kafka.share.share_fetch(session, request, budget).await;
     if let Some(bucket) = kafka.quotas.throttle.bucket(&session.principal.name, header) {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = kafka.quotas.charge(bucket, records.map(Bytes::len).sum());

@@ -7,8 +7,8 @@
 //! sessions.
 //!
 //! 1. A large request waits for capacity in a shared budget, and then waits only briefly for records.
-//! 2. A large response holds a reservation in another budget until it is written. If that budget is exhausted, the
-//!    response is made smaller, so a client that does not read blocks only the batches that exceed the default limit.
+//! 2. A response holds a reservation in the member's pool until it is written. If that is exhausted, the response is
+//!    made smaller.
 //! 3. An error that may come from lag is confirmed with a linearizable read before the client sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use triune_member::MemberClient;
 use triune_member::api::{FIRST_GROUP, RequestError};
@@ -43,7 +43,6 @@ pub(super) struct FetchHandler {
     cluster: Arc<Cluster>,
     router: Arc<Router>,
     metrics: Arc<KafkaMetrics>,
-    response_budget: Arc<ResponseBudget>,
     /// The memory that large requests share while they wait. A permit is a byte.
     pub(super) request_budget: Semaphore,
 }
@@ -55,17 +54,16 @@ impl FetchHandler {
             cluster: Arc::clone(&shared.cluster),
             router: Arc::clone(&shared.router),
             metrics: Arc::clone(&shared.metrics),
-            response_budget: Arc::clone(&shared.response_budget),
             request_budget: Semaphore::new(permits(&shared.member_client, limits::FETCH_REQUEST_BYTES)),
         }
     }
 
-    /// Serves a Fetch. The caller keeps `reservation` until the response is written.
-    pub(super) async fn fetch<'a>(
-        &'a self,
+    /// Serves a Fetch. The caller keeps `budget` until the response is written.
+    pub(super) async fn fetch(
+        &self,
         permissions: &Permissions,
         mut request: FetchRequest,
-        reservation: &mut Option<SemaphorePermit<'a>>,
+        budget: &mut ResponseBudget,
     ) -> FetchResponse {
         // An epoch above 0 continues a fetch session.
         if request.session_epoch > 0 {
@@ -101,12 +99,10 @@ impl FetchHandler {
             None
         };
 
-        let mut results = self.fetch_partitions(&request, reservation).await;
-        if !self.response_budget.reserve_after_read(results.iter().flatten().map(size).sum(), reservation) {
-            // There is no memory for the largest batch. The consumer will fetch it again.
-            if let Some(largest) = results.iter_mut().flatten().max_by_key(|fetched| size(fetched)) {
-                drop_records(largest);
-            }
+        let mut results = self.fetch_partitions(&request, budget).await;
+        if !budget.reserve(results.iter().flatten().map(size).sum()) {
+            // The consumer will fetch the records again.
+            results.iter_mut().flatten().for_each(drop_records);
             tokio::time::sleep(ERROR_DELAY).await;
         }
 
@@ -180,17 +176,13 @@ impl FetchHandler {
     }
 
     /// Reads the partitions from the local replicas, and waits for records if the request allows that.
-    async fn fetch_partitions<'a>(
-        &'a self,
-        request: &FetchRequest,
-        reservation: &mut Option<SemaphorePermit<'a>>,
-    ) -> Results<Fetched> {
+    async fn fetch_partitions(&self, request: &FetchRequest, budget: &mut ResponseBudget) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let began = Instant::now();
         let (mut results, isolated) = if self.router.is_sharded() {
-            Box::pin(self.fetch_from_groups(fetch, reservation)).await
+            Box::pin(self.fetch_from_groups(fetch, budget)).await
         } else {
-            let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), reservation).await;
+            let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), budget).await;
             let isolated =
                 if self.member_client.is_following(FIRST_GROUP) { Vec::new() } else { (0..results.len()).collect() };
             (results, isolated)
@@ -214,19 +206,19 @@ impl FetchHandler {
         results
     }
 
-    /// Extends `reservation` to cover the records. If the budget is exhausted, runs the smaller fetch that `again`
+    /// Extends `budget` to cover the records. If the budget is exhausted, runs the smaller fetch that `again`
     /// builds.
-    async fn fetch_in<'a>(
-        &'a self,
+    async fn fetch_in(
+        &self,
         group: GroupId,
         fetch: Fetch,
         again: impl FnOnce() -> Fetch,
-        reservation: &mut Option<SemaphorePermit<'a>>,
+        budget: &mut ResponseBudget,
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
         let mut reply = self.plan_or_redirect(group, fetch).await;
         if let Ok(plan) = &reply
-            && !self.response_budget.reserve(plan.bytes_max(), reservation)
+            && !budget.reserve(plan.bytes_max())
         {
             drop(reply);
             reply =
@@ -237,11 +229,7 @@ impl FetchHandler {
 
     /// Waits until any group has its share of the records, then lets the groups use up the request's limit in turn.
     /// Also returns the request positions of the partitions in whose groups this member is isolated.
-    async fn fetch_from_groups<'a>(
-        &'a self,
-        mut fetch: Fetch,
-        reservation: &mut Option<SemaphorePermit<'a>>,
-    ) -> (Results<Fetched>, Vec<usize>) {
+    async fn fetch_from_groups(&self, mut fetch: Fetch, budget: &mut ResponseBudget) -> (Results<Fetched>, Vec<usize>) {
         let parts = self.router.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
         fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
         let hosted: Vec<_> = parts.iter().filter(|part| self.cluster.hosts(part.group)).collect();
@@ -262,7 +250,7 @@ impl FetchHandler {
         };
         match parts.as_slice() {
             [only] => {
-                return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), reservation).await, isolated());
+                return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), budget).await, isolated());
             }
             _ if hosted.is_empty() => {}
             // This only waits. The plans are made again below, within the limit that is left for each.
@@ -286,7 +274,7 @@ impl FetchHandler {
             };
             let mut reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             if let Ok(plan) = &reply
-                && !self.response_budget.reserve(used + plan.bytes_max(), reservation)
+                && !budget.reserve(used + plan.bytes_max())
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
                 reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;

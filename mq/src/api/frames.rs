@@ -52,6 +52,8 @@ pub(super) enum Closed {
     OverQuota,
     #[error("the client was idle for too long")]
     TimedOut(#[from] Elapsed),
+    #[error("the client stopped reading a response, and others need its memory")]
+    Stalled,
     #[error("a request announces {0} bytes; the limit is {1}")]
     Oversized(usize, usize),
     #[error("{0:?} version {1} is not supported, only {versions:?}", versions = .0.versions())]
@@ -190,26 +192,24 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         elapsed.into()
     }
 
-    /// Writes `output`, and returns its size. A response that holds a `reservation` in a shared budget times out
-    /// sooner.
-    pub(super) async fn write(
+    /// Writes `output`, and returns its size. Each wait for the client ends early if a future from `stalled` completes.
+    pub(super) async fn write<F: Future<Output = ()>>(
         &mut self,
         output: &Writer,
-        reservation: Option<SemaphorePermit<'_>>,
+        stalled: impl Fn() -> F,
     ) -> Result<usize, Closed> {
-        let wait_max = if reservation.is_some() { STALL_MAX } else { IDLE_MAX };
         let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
         let mut rest = slices.as_mut_slice();
         let mut total = 0;
         while !rest.is_empty() {
-            let written = timeout(wait_max, self.stream.write_vectored(rest)).await??;
+            let written = unless_stalled(self.stream.write_vectored(rest), stalled()).await?;
             if written == 0 {
                 return Err(Closed::ByClient);
             }
             IoSlice::advance_slices(&mut rest, written);
             total += written;
         }
-        timeout(wait_max, self.stream.flush()).await??;
+        unless_stalled(self.stream.flush(), stalled()).await?;
         Ok(total)
     }
 
@@ -295,6 +295,17 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     }
 }
 
+async fn unless_stalled<T>(
+    write: impl Future<Output = io::Result<T>>,
+    stalled: impl Future<Output = ()>,
+) -> Result<T, Closed> {
+    tokio::select! {
+        biased;
+        result = timeout(IDLE_MAX, write) => Ok(result??),
+        () = stalled => Err(Closed::Stalled),
+    }
+}
+
 /// The size limit of a frame. One that exceeds the whole shared budget would wait forever.
 pub(super) fn frame_bytes_max(budget_bytes: usize) -> usize {
     budget_bytes.clamp(READ_AHEAD_BYTES - SIZE_BYTES, FRAME_BYTES_MAX)
@@ -324,15 +335,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_unread_response_releases_its_reservation() {
+    async fn the_write_of_an_unread_response_ends_when_others_need_its_memory() {
         let budget = Semaphore::new(1);
         let (_client, server) = duplex(1);
         let mut output = Writer::default();
         crate::wire::Wire::encode(&0_i32, &mut output);
         let mut frames = Frames::new(server, &budget);
         let began = Instant::now();
-        let written = timeout(2 * STALL_MAX, frames.write(&output, budget.try_acquire().ok())).await;
-        assert!(matches!(written, Ok(Err(Closed::TimedOut(_)))) && budget.available_permits() == 1);
+        let written = timeout(2 * STALL_MAX, frames.write(&output, || tokio::time::sleep(STALL_MAX))).await;
+        assert!(matches!(written, Ok(Err(Closed::Stalled))));
         assert_eq!(began.elapsed().as_secs(), 30);
     }
 

@@ -107,7 +107,6 @@ use self::produce::ProduceHandler;
 use self::progress::Progress;
 use self::quotas::QuotasHandler;
 use self::request_stamp::SharedProgress;
-use self::response_budget::ResponseBudget;
 use self::routing::Router;
 use self::share::{ShareAdminHandler, ShareHandler};
 use self::topics::TopicsHandler;
@@ -156,7 +155,6 @@ struct Shared {
     cluster: Arc<Cluster>,
     router: Arc<Router>,
     brokers: Arc<BrokerDirectory>,
-    response_budget: Arc<ResponseBudget>,
 }
 
 impl KafkaApi {
@@ -230,7 +228,6 @@ impl KafkaApi {
         };
         measure(limits::LARGE_REQUEST_BYTES, |kafka, max| max - kafka.large_frames.available_permits());
         measure(limits::FETCH_REQUEST_BYTES, |kafka, max| max - kafka.fetch.request_budget.available_permits());
-        measure(limits::FETCH_RESPONSE_BYTES, |kafka, _| kafka.shared.response_budget.used_bytes());
         measure(limits::SHARE_SESSION_BYTES, |kafka, _| kafka.share.session_bytes());
         measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.quotas.throttle.bucket_count());
     }
@@ -248,8 +245,6 @@ impl Shared {
         let router = Arc::new(Router::new(member_client.clone(), cluster.clone(), progress.clone()));
         let brokers = Arc::new(BrokerDirectory::new(member_client.clone(), cluster.clone(), router.clone()));
         let metrics = Arc::new(KafkaMetrics::default());
-        let response_bytes_max = permits(&member_client, limits::FETCH_RESPONSE_BYTES);
-        let response_budget = Arc::new(ResponseBudget::new(response_bytes_max, metrics.clone()));
         Self {
             member_client,
             logins,
@@ -260,7 +255,6 @@ impl Shared {
             cluster,
             router,
             brokers,
-            response_budget,
         }
     }
 }

@@ -1,60 +1,74 @@
-//! The memory that all connections share for large responses to Fetch and ShareFetch, until those are written.
+//! Takes the memory for responses to Fetch and ShareFetch from the member's pool, until those are written.
+//!
+//! A fetch never waits for memory. It returns fewer records instead, and its consumer asks again.
 
 use std::sync::Arc;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use triune_member::{Reader, Reservation};
 
 use super::metrics::KafkaMetrics;
-use crate::BATCH_BYTES_DEFAULT;
 
-/// The budget for fetched records. A response keeps its reservation until it is written.
+/// The memory of the responses that one connection is about to write.
 #[derive(Debug)]
 pub(super) struct ResponseBudget {
-    /// A permit is a byte.
-    permits: Semaphore,
-    bytes_max: usize,
+    reader: Reader,
+    reservations: Vec<Reservation>,
     metrics: Arc<KafkaMetrics>,
 }
 
 impl ResponseBudget {
-    pub(super) fn new(bytes_max: usize, metrics: Arc<KafkaMetrics>) -> Self {
-        Self { permits: Semaphore::new(bytes_max), bytes_max, metrics }
+    pub(super) const fn new(reader: Reader, metrics: Arc<KafkaMetrics>) -> Self {
+        Self { reader, reservations: Vec::new(), metrics }
     }
 
-    pub(super) fn used_bytes(&self) -> usize {
-        self.bytes_max - self.permits.available_permits()
-    }
-
-    /// Extends `reservation` for a response of this size. Returns false if the budget is used up.
-    pub(super) fn reserve<'a>(&'a self, bytes: usize, reservation: &mut Option<SemaphorePermit<'a>>) -> bool {
-        if bytes <= SMALL_BYTES_MAX {
+    /// Extends the reservation to a response of this size. Returns false if the memory is not free.
+    ///
+    /// Call it before records are read, and again afterwards: a first batch may exceed all limits, so its size is known
+    /// only then.
+    pub(super) fn reserve(&mut self, bytes: usize) -> bool {
+        if bytes <= COUNTED_BYTES_MIN {
             return true;
         }
-        let missing = bytes.saturating_sub(reservation.as_ref().map_or(0, SemaphorePermit::num_permits));
-        let Ok(mut more) = self.permits.try_acquire_many(missing as u32) else {
+        // A batch that is larger than a connection's share takes all of it, or it could never be sent.
+        let missing = bytes.min(self.reader.bytes_max()).saturating_sub(self.reserved_bytes());
+        if missing == 0 {
+            return true;
+        }
+        let Some(reservation) = self.reader.try_reserve(missing) else {
             self.metrics.shortened_fetches.inc();
             return false;
         };
-        if let Some(reserved) = reservation.take() {
-            more.merge(reserved);
-        }
-        *reservation = Some(more);
+        self.reservations.push(reservation);
         true
     }
 
-    /// Extends `reservation` for the `bytes` that were really read, and returns whether that succeeded. A first batch
-    /// may exceed all limits, so its size is known only once it is read.
-    pub(super) fn reserve_after_read<'a>(
-        &'a self,
-        bytes: usize,
-        reservation: &mut Option<SemaphorePermit<'a>>,
-    ) -> bool {
-        let reserved = reservation.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
-        // One batch of the default size may exceed the reservation. A response that is larger than the whole budget
-        // takes all of it, or it could never be sent.
-        bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(self.bytes_max), reservation)
+    /// Counts what the finished responses have beyond the reservation, such as a long list of topics.
+    pub(super) fn charge(&mut self, bytes: usize) {
+        let missing = bytes.saturating_sub(self.reserved_bytes());
+        if missing > COUNTED_BYTES_MIN {
+            self.reservations.extend(self.reader.charge(missing));
+        }
+    }
+
+    /// Returns when the connection must be closed, unless its client takes a part of the responses first.
+    pub(super) async fn stalled(&self) {
+        if self.reservations.is_empty() {
+            return std::future::pending().await;
+        }
+        self.reservations.iter().for_each(Reservation::await_client);
+        self.reader.stalled().await;
+    }
+
+    pub(super) fn release(&mut self) {
+        self.reservations.clear();
+    }
+
+    fn reserved_bytes(&self) -> usize {
+        self.reservations.iter().map(Reservation::bytes).sum()
     }
 }
 
-/// Up to this size, a request or a response needs no reservation in the budget. By default, one batch can be as large.
+/// The size to which a response is shortened while memory is scarce. By default, one batch can be as large.
 pub(super) const SMALL_BYTES_MAX: usize = 1 << 20;
+/// A smaller response costs no more than the connection's own buffers.
+const COUNTED_BYTES_MIN: usize = 32 << 10;

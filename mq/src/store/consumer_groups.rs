@@ -3,14 +3,14 @@
 //! Every replica applies the operations, and keeps its own clients' requests that wait for a rebalance. Only the leader
 //! has timers: it gets the classic heartbeats, which are not logged, and proposes the removal of silent consumers.
 //!
-//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and serves the leader's
+//! This file also drives the timers of Kafka transactions, and serves the leader's
 //! reads for a member without a replica of the group (`remote.rs`).
 
 use std::collections::BTreeSet;
 
 use triune_member::api::RequestError;
-use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
-use triune_storage::{Epoch, StoreBatch};
+use triune_member::store::{Context, LeaderReply, Origin, Ticket};
+use triune_storage::StoreBatch;
 use triune_transport::Nanos;
 
 use super::remote::{RemoteQuery, RemoteReply};
@@ -140,23 +140,18 @@ impl MqStore {
         self.consumer_groups.timers = Some(Timers::new(now, &self.consumer_groups.coordinator));
         self.transactions.timers = Some(transaction::Timers::new(now, &self.transactions.coordinator));
     }
-}
 
-impl LeaderState for MqStore {
-    type Request = Request;
-    type Response = Response;
-
-    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+    pub(super) fn begin_term(&mut self, cx: &mut Context<Self>) {
         self.start_timers(cx.now);
         self.publish_receipts(cx);
     }
 
-    fn end(&mut self, _: &mut Context<Self>) {
+    pub(super) fn end_term(&mut self) {
         self.consumer_groups.timers = None;
         self.transactions.timers = None;
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
+    pub(super) fn serve_at_leader(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Some(timers) = &mut self.consumer_groups.timers else { return LeaderReply::Retry };
         let Request { group_id, generation_id, member_id, group_instance_id, query } = request;
         if let Some(query) = query {
@@ -171,13 +166,13 @@ impl LeaderState for MqStore {
         LeaderReply::Now(Response { error_code: code.0.into(), reply: None })
     }
 
-    fn next_tick(&self) -> Option<Nanos> {
+    pub(super) fn next_leader_timer(&self) -> Option<Nanos> {
         let consumer_groups = self.consumer_groups.timers.as_ref()?.next_tick();
         let transactions = self.transactions.timers.as_ref()?.next_tick();
         [consumer_groups, transactions].into_iter().flatten().min()
     }
 
-    fn tick(&mut self, cx: &mut Context<Self>) {
+    pub(super) fn run_leader_timers(&mut self, cx: &mut Context<Self>) {
         self.transactions.tick(cx);
         let Some(timers) = &mut self.consumer_groups.timers else { return };
         let session_ms = |id: &str| self.queue.group_setting(id, GroupSetting::ConsumerSessionMs);

@@ -6,8 +6,6 @@ triune_member::limits! {
         "Memory for all requests above 2 MiB";
     FETCH_REQUEST_BYTES [] "kafka.fetch_requests_bytes_max" 128 MiB,
         "Memory for all waiting fetches of thousands of partitions";
-    FETCH_RESPONSE_BYTES [] "kafka.fetch_responses_bytes_max" 256 MiB,
-        "Memory for all unsent fetch responses above 1 MiB";
     SHARE_SESSION_BYTES [] "kafka.share_sessions_bytes_max" 100 MiB,
         "Memory for the sessions of all share consumers";
     QUOTA_CLIENTS [] "kafka.quota_clients_max" 10_000,

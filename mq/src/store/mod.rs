@@ -1,6 +1,6 @@
 //! [`MqStore`]: the queue as a replicated store of the member.
 //!
-//! The member keeps one `MqStore` for each group, and calls it through the traits `Engine` and `LeaderState`. An API
+//! The member keeps one `MqStore` for each group, and calls it through the trait `Engine`. An API
 //! sends it an [`Op`] through the log or a [`Query`] directly, and gets a [`QueueReply`]. The store passes them on to
 //! the `Queue` and to the coordinators of consumer groups and of Kafka transactions, which know nothing of the member.
 //!
@@ -42,12 +42,11 @@ use bytes::Bytes;
 use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
-    Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    FlushPriority, Groups, KeptReplies, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence,
-    Preconditions, Properties, Resources, Rng, Setup, StateError, Step, Ticket,
+    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, KeptReplies,
+    LeaderReply, LeaderRequest, Notice, Origin, Outcome, Properties, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
-use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, layout};
+use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, layout};
 use triune_transport::{GroupId, Nanos};
 
 use self::consumer_groups::ConsumerGroups;
@@ -136,16 +135,6 @@ impl Engine for MqStore {
             tables::OBJECTS,
         ])
     };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
-        .with_admission()
-        .with_permissions()
-        .with_preconditions()
-        .with_local_work()
-        .with_persistence()
-        .with_resources()
-        .with_diagnostics()
-        .with_multi_group()
-        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         Ok(Stored(
@@ -378,9 +367,7 @@ impl Engine for MqStore {
             .wrapping_add(self.consumer_groups.coordinator.digest())
             .wrapping_add(self.transactions.coordinator.digest())
     }
-}
 
-impl Admission for MqStore {
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
         // A corrupt member serves no reads. `Layout` is exempt: a member needs it to become ready, and it returns no
         // records.
@@ -415,9 +402,7 @@ impl Admission for MqStore {
         }
         Ok(())
     }
-}
 
-impl Permissions for MqStore {
     /// The Kafka API checks permissions itself. Only a cross-store transaction names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
@@ -436,9 +421,7 @@ impl Permissions for MqStore {
         }
         txn.compares.iter().try_for_each(|compare| may_consume(&compare.of.consumer_group, &compare.of.topic))
     }
-}
 
-impl Preconditions for MqStore {
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
         let Op::Txn(txn) = op else { return Ok(true) };
         Ok(txn.compares_hold(&self.consumer_groups.coordinator))
@@ -458,9 +441,7 @@ impl Preconditions for MqStore {
             .check_txn(&self.consumer_groups.coordinator, txn, branch.is_success(), origin.stamp_ms)
             .map_err(rejection)?)
     }
-}
 
-impl LocalWork for MqStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.consumer_groups.cancel(tickets);
         self.cross_group.cancel(tickets);
@@ -474,7 +455,10 @@ impl LocalWork for MqStore {
         match notice {
             // `Nanos::MAX` completes all waiting fetches now.
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
-            Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
+            Notice::Stalled(span) => {
+                self.consumer_groups.stalled(cx.now, span);
+                self.transactions.stalled(span);
+            }
             Notice::WallTimeOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
             Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
             Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
@@ -504,9 +488,7 @@ impl LocalWork for MqStore {
         ];
         deadlines.into_iter().flatten().min()
     }
-}
 
-impl Persistence for MqStore {
     fn open_file(
         group: GroupId,
         rows: &Arc<dyn OrderedStore>,
@@ -536,9 +518,7 @@ impl Persistence for MqStore {
             cx.request_flush(FlushPriority::Background);
         }
     }
-}
 
-impl Resources for MqStore {
     fn set_limits(&mut self, limits: &LimitValues) {
         for (limit, max) in with_limit_rows(&mut self.shared_limits) {
             *max = limits.len(limit);
@@ -560,9 +540,7 @@ impl Resources for MqStore {
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
-}
 
-impl Diagnostics for MqStore {
     fn check_invariants(&self) {
         self.queue.check_invariants();
     }
@@ -592,9 +570,7 @@ impl Diagnostics for MqStore {
             }
         }
     }
-}
 
-impl MultiGroup for MqStore {
     /// Records the receipts that the leader of a data group has published to all members.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if let Ok(received) = prost::Message::decode(gossip) {
@@ -611,6 +587,30 @@ impl MultiGroup for MqStore {
     /// Carries messages between the groups of this member.
     fn coordinate(groups: &mut impl Groups<Self>) {
         relay::run(groups);
+    }
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        self.begin_term(cx);
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.end_term();
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.next_leader_timer()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        self.run_leader_timers(cx);
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, request: &LeaderRequest) -> LeaderReply<Bytes> {
+        request.serve(|request| self.serve_at_leader(cx, request))
+    }
+
+    fn decode_response(response: Bytes) -> Option<Self::Reply> {
+        <Response as prost::Message>::decode(response).ok().map(Into::into)
     }
 }
 

@@ -226,7 +226,9 @@ pub(crate) fn partition_ranges(topics: Vec<TopicPartitions>) -> QueueRead<Vec<To
 /// is malformed.
 pub(crate) fn partition_ranges_from_leader(topics: Vec<TopicPartitions>) -> QueueCall<Vec<TopicRanges>> {
     QueueCall {
-        call: Call::leader_request::<MqStore>(&RemoteQuery::PartitionRanges(to_stored(&topics)).into()),
+        call: Call::leader_request::<MqStore>(&super::consumer_groups::Request::from(RemoteQuery::PartitionRanges(
+            to_stored(&topics),
+        ))),
         response: |reply| if let QueueReply::Ranges(ranges) = reply { ranges } else { Vec::new() },
     }
 }
@@ -246,7 +248,10 @@ pub(crate) fn read_consumer_group(query: consumer_group::Query) -> QueueRead<Con
 }
 
 pub(crate) fn heartbeat(request: HeartbeatRequest) -> QueueCall<ConsumerGroupReply> {
-    QueueCall { call: Call::leader_request::<MqStore>(&request.into()), response: consumer_group_reply }
+    QueueCall {
+        call: Call::leader_request::<MqStore>(&super::consumer_groups::Request::from(request)),
+        response: consumer_group_reply,
+    }
 }
 
 pub(crate) fn list_consumer_groups() -> QueueRead<Vec<ListedGroup>> {
@@ -332,7 +337,7 @@ pub(crate) fn share_offsets(id: String) -> QueueRead<Result<Vec<ShareOffsetsTopi
 /// Like [`share_offsets`], for a member that may have no replica of the group.
 pub(crate) fn share_offsets_from_leader(id: String) -> QueueCall<Result<Vec<ShareOffsetsTopic>, ErrorCode>> {
     QueueCall {
-        call: Call::leader_request::<MqStore>(&RemoteQuery::ShareOffsets(id).into()),
+        call: Call::leader_request::<MqStore>(&super::consumer_groups::Request::from(RemoteQuery::ShareOffsets(id))),
         response: share_offsets_result,
     }
 }
@@ -388,7 +393,7 @@ pub(crate) fn arrival(position: u64) -> QueueRead<RecordOffsets> {
 /// Like [`arrival`], for a member without a replica of the group. The response is `None` if the leader's is malformed.
 pub(crate) fn arrival_from_leader(position: u64) -> QueueCall<Option<RecordOffsets>> {
     QueueCall {
-        call: Call::leader_request::<MqStore>(&RemoteQuery::Arrival(position).into()),
+        call: Call::leader_request::<MqStore>(&super::consumer_groups::Request::from(RemoteQuery::Arrival(position))),
         response: |reply| if let QueueReply::Arrival(offsets) = reply { Some(offsets) } else { None },
     }
 }

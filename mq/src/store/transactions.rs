@@ -48,6 +48,12 @@ impl Transactions {
         QueueReply::Produce(results)
     }
 
+    pub(super) fn stalled(&mut self, span: Nanos) {
+        if let Some(timers) = &mut self.timers {
+            timers.extend(span);
+        }
+    }
+
     /// Proposes the abort of each transaction that has timed out.
     pub(super) fn tick(&mut self, cx: &mut Context<MqStore>) {
         let Some(timers) = &mut self.timers else { return };

@@ -42,6 +42,14 @@ impl Timers {
         }
     }
 
+    /// Postpones all timeouts by a time that must not count against the clients.
+    pub(crate) fn extend(&mut self, span: Nanos) {
+        for (deadline, _) in self.by_id.values_mut() {
+            *deadline = deadline.after(span);
+        }
+        self.by_deadline = self.by_id.iter().map(|(id, (deadline, _))| (*deadline, id.clone())).collect();
+    }
+
     /// Returns when [`Timers::tick`] must run next.
     pub(crate) fn next_tick(&self) -> Option<Nanos> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)

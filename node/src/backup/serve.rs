@@ -84,6 +84,10 @@ impl SnapshotCall {
     async fn run(&self, responder: &Responder<SnapshotResponse>) -> Result<(), Status> {
         let permit =
             Arc::clone(&self.service.permits).try_acquire_owned().map_err(|_| status_of(&RequestError::Busy))?;
+        // The number of backups is bounded, so they count as one connection.
+        let reader = self.logins.member_client().responses().reader("backup", None);
+        let _memory =
+            reader.reserve(MEMORY_BYTES).await.map_err(|error| Status::resource_exhausted(error.to_string()))?;
         let freshness = match self.format {
             // etcd's disaster recovery saves a snapshot from a member without a quorum.
             Format::Etcd => Freshness::AllowStale,
@@ -210,6 +214,8 @@ fn failed(reason: impl std::fmt::Display) -> BackupError {
 }
 
 const CHUNK_BYTES: usize = 128 << 10;
+/// The chunks of one backup that are being encoded or wait for their turn.
+const MEMORY_BYTES: usize = 8 * CHUNK_BYTES;
 /// How long the client may stop reading.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the client's permissions are checked.

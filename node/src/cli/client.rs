@@ -3,6 +3,7 @@
 //! A connection is first probed, so that a wrong port gets a clear error. With `--user`, it then logs in and adds the
 //! token to each call.
 
+use crate::cli::output::print_error;
 use std::io;
 use std::process::ExitCode;
 use std::task::{Context, Poll};
@@ -166,7 +167,7 @@ pub(super) fn run(command: impl Future<Output = anyhow::Result<ExitCode>>) -> Ex
     match runtime.context("cannot start the runtime").and_then(|runtime| runtime.block_on(command)) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("triune: {error:#}");
+            print_error(&error);
             ExitCode::FAILURE
         }
     }

@@ -44,7 +44,7 @@ pub(super) enum ExportAction {
 #[derive(Debug, Args)]
 pub(super) struct ImportOptions {
     /// The RDB file to load
-    #[arg(required_unless_present = "follow", conflicts_with = "follow")]
+    #[arg(required_unless_present_any = ["follow", "restore_ttls"], conflicts_with = "follow")]
     file: Option<PathBuf>,
     /// Replicate from this server. To switch over, stop its clients and then press Ctrl-C or send SIGTERM
     #[arg(long, value_name = "HOST:PORT")]
@@ -59,6 +59,9 @@ pub(super) struct ImportOptions {
     /// Import into non-empty databases, overwriting existing keys
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
+    /// Import nothing, and give the keys their real TTLs. Use it after --follow has ended without switching over
+    #[arg(long, conflicts_with_all = ["file", "follow", "database", "replace", "merge"])]
+    restore_ttls: bool,
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -128,7 +131,7 @@ struct Status {
 pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let mut status = Status::default();
-    let ImportOptions { file, follow, database, replace, merge, target, source } = options;
+    let ImportOptions { file, follow, database, replace, merge, restore_ttls, target, source } = options;
     let existing = match (replace, merge) {
         (true, _) => Existing::Replace,
         (_, true) => Existing::Merge,
@@ -138,6 +141,11 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     let triune = tokio::task::spawn_blocking(|| target.server()).await??;
     let import = Import { triune, databases: database.iter().copied().collect(), existing };
     ensure!(import.databases.len() == database.len(), "--database names a source database twice");
+    if restore_ttls {
+        import.restore_deadlines()?;
+        print_line("the imported keys have their real TTLs");
+        return Ok(ExitCode::SUCCESS);
+    }
 
     let changes = if follow.is_some() { " and the later changes" } else { "" };
     let (result, mut status) = if let Some(addr) = follow {
@@ -177,7 +185,9 @@ async fn handle_signals(mut interrupt: Signal, mut terminate: Signal, switch: Ar
     let switched = Instant::now();
     // A key can bounce, and `timeout` sends its signal twice.
     while interrupt.recv().await.is_some() && switched.elapsed() < Duration::from_secs(1) {}
-    eprintln!("\ntriune: interrupted. The import is incomplete, and its keys may never expire. Run it again.");
+    eprintln!(
+        "\ntriune: interrupted. The import is incomplete, and its keys do not expire. Run it again, or use --restore-ttls."
+    );
     std::process::exit(EXIT_INTERRUPTED);
 }
 

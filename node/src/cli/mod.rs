@@ -245,9 +245,13 @@ const EXIT_USAGE: u8 = 64;
 
 /// Hides a URL in a usage error. A URL that the parser did not expect, as after `--source NAME` without `=`, may have a password.
 fn without_url(mut error: clap::Error) -> clap::Error {
-    use clap::error::{ContextKind::InvalidArg, ContextValue};
-    if matches!(error.get(InvalidArg), Some(ContextValue::String(argument)) if argument.contains("://")) {
-        error.insert(InvalidArg, ContextValue::String("<URL>".into()));
+    use clap::error::ContextKind::{InvalidArg, InvalidSubcommand, InvalidValue};
+    use clap::error::ContextValue;
+    for kind in [InvalidArg, InvalidSubcommand, InvalidValue] {
+        if matches!(error.get(kind), Some(ContextValue::String(text)) if text.contains("://") || text.contains("password="))
+        {
+            error.insert(kind, ContextValue::String("<URL>".into()));
+        }
     }
     error
 }

@@ -13,6 +13,7 @@ use super::client::Target;
 use super::output::print_line;
 use super::table::Table;
 use crate::admin::api::types::path;
+use crate::printable::{printable, printable_lines};
 
 #[derive(Debug, Args)]
 #[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable.\n\n\
@@ -62,7 +63,7 @@ async fn watch(admin: &mut AdminClient, options: &Options) -> anyhow::Result<Exi
     let clear_screen = if stdout().is_terminal() && !options.json { "\x1b[H\x1b[2J" } else { "" };
     loop {
         match admin.get(path::STATUS).await {
-            Ok(cluster) => match writeln!(stdout(), "{clear_screen}{}", render(&cluster, options)?) {
+            Ok(cluster) => match writeln!(stdout(), "{clear_screen}{}", printable_lines(&render(&cluster, options)?)) {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
                 written => written?,
             },
@@ -79,7 +80,8 @@ fn render(cluster: &Cluster, options: &Options) -> serde_json::Result<String> {
     let table = Table::of(Member::COLUMNS, cluster.members.iter().map(Member::cells));
     let mut text = format!("{}\n\n{table}", cluster.summary());
     for problem in &cluster.problems {
-        text += &format!("\n\n{} (reported by {})\n  {}", problem.text, problem.members.join(", "), problem.advice);
+        let [what, advice] = [&problem.text, &problem.advice].map(|text| printable(text));
+        text += &format!("\n\n{what} (reported by {})\n  {advice}", problem.members.join(", "));
     }
     let obstacles = cluster.problems.iter().filter(|problem| problem.restart != Restart::Safe);
     let obstacles = Vec::from_iter(obstacles.map(|problem| problem.text.as_str()));

@@ -1,5 +1,7 @@
 //! The tables that the commands print.
 
+use crate::printable::printable;
+
 /// Columns as wide as their widest cell, two spaces apart.
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
@@ -15,11 +17,18 @@ impl Table {
         head: [&str; COLUMNS],
         rows: impl Iterator<Item = [String; COLUMNS]>,
     ) -> Self {
-        Self { rows: [head.map(str::to_uppercase)].into_iter().chain(rows).map(Vec::from).collect() }
+        let mut table = Self { rows: vec![head.map(str::to_uppercase).into()] };
+        for row in rows {
+            table.push(row.into());
+        }
+        table
     }
 
     /// Adds a row. One with fewer cells than the header is a remark and does not widen the columns.
-    pub(super) fn push(&mut self, row: Vec<String>) {
+    pub(super) fn push(&mut self, mut row: Vec<String>) {
+        for cell in &mut row {
+            *cell = printable(cell);
+        }
         self.rows.push(row);
     }
 

@@ -13,9 +13,9 @@ pub(crate) enum ConfigError {
     /// Give the path of a file that can be read.
     #[error("cannot read the configuration file {}", path.display())]
     FileUnreadable { path: PathBuf, source: std::io::Error },
-    /// Fix the syntax error that the source describes.
-    #[error("{origin} is not valid TOML")]
-    Malformed { origin: Origin, source: Box<toml::de::Error> },
+    /// Fix the syntax error. The line is not quoted, because it may have a password.
+    #[error("{origin} is not valid TOML: line {line}{}: {reason}", key.map(|key| format!(", near {key}")).unwrap_or_default())]
+    Malformed { origin: Origin, line: usize, key: Option<&'static str>, reason: String },
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },
@@ -32,6 +32,15 @@ pub(crate) enum ConfigError {
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },
+    /// Choose a prefix, or confirm that all of the issuer's names may be roles.
+    #[error(
+        "oidc.roles_claim requires oidc.role_prefix, such as triune-. If you set it to an empty text, anyone who can \
+         create a group at the issuer can assume a role"
+    )]
+    RolePrefixNeeded,
+    /// Name the member to start.
+    #[error("{dir} has the data of the members {}, and none is named like this host; choose one with --name", names.join(", "))]
+    NameNeeded { dir: &'static str, names: Vec<String> },
     /// Write the value as `--help` describes it.
     #[error("{key} ({origin}) has the wrong type; `triune start --help` describes its values")]
     BadForm { key: String, origin: Origin },

@@ -106,10 +106,7 @@ impl Layers {
     }
 
     pub(super) fn read_toml(&mut self, text: &str, origin: Origin) -> Result<(), ConfigError> {
-        let table: toml::Table = text.parse().map_err(|mut source: toml::de::Error| {
-            source.set_input(Some(&mask_urls(text)));
-            ConfigError::Malformed { origin: origin.clone(), source: Box::new(source) }
-        })?;
+        let table: toml::Table = text.parse().map_err(|error| malformed(text, &error, origin.clone()))?;
         for (section, body) in table {
             let toml::Value::Table(body) = body else { return Err(unknown(&section, origin)) };
             for (name, value) in body {
@@ -124,13 +121,20 @@ impl Layers {
     }
 }
 
-/// Replaces the rest of each line after `://` with stars. A syntax error quotes its line, and a URL may have a password. The positions in the text stay as they are.
-fn mask_urls(text: &str) -> String {
-    let mask = |line: &str| match line.split_once("://") {
-        Some((start, rest)) => format!("{start}://{}", "*".repeat(rest.len())),
-        None => line.to_owned(),
-    };
-    Vec::from_iter(text.split('\n').map(mask)).join("\n")
+/// Describes a syntax error by its line and the last setting that begins before it.
+fn malformed(text: &str, error: &toml::de::Error, origin: Origin) -> ConfigError {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or(text);
+    let line = before.matches('\n').count() + 1;
+    let mut section = "";
+    let mut key = None;
+    for written in text.lines().take(line).map(str::trim) {
+        if let Some((name, _)) = written.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            (section, key) = (name, None);
+        } else if let Some((name, _)) = written.split_once('=') {
+            key = keys::find(&format!("{section}.{}", name.trim())).map(|key| key.path).or(key);
+        }
+    }
+    ConfigError::Malformed { origin, line, key, reason: error.message().to_owned() }
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {

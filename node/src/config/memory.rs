@@ -42,6 +42,8 @@ fn whole_mib(bytes: u64) -> String {
 const SCALED: &[(&str, MemoryBudget)] = &[
     // Small keys take almost three times as much memory as they count for the quota.
     ("etcd.quota", MemoryBudget(16 << 30)),
+    // 3/16 of the budget: the room between the thresholds of allocated and of resident memory.
+    ("node.response_bytes_max", MemoryBudget(16 << 30)),
     // These two bound the size of a single write, so they shrink last.
     ("node.waiting_bytes_max", MemoryBudget(2 << 30)),
     ("cache.request_size_max", MemoryBudget(2 << 30)),
@@ -52,7 +54,6 @@ const SCALED: &[(&str, MemoryBudget)] = &[
     ("cache.invalidation_bytes_max", MemoryBudget::AMPLE),
     ("kafka.large_requests_bytes_max", MemoryBudget::AMPLE),
     ("kafka.fetch_requests_bytes_max", MemoryBudget::AMPLE),
-    ("kafka.fetch_responses_bytes_max", MemoryBudget::AMPLE),
     ("kafka.share_sessions_bytes_max", MemoryBudget::AMPLE),
     ("mq.producer_states_max", MemoryBudget::AMPLE),
     ("mq.transactional_ids_max", MemoryBudget::AMPLE),

@@ -15,6 +15,7 @@ pub(crate) mod keys;
 mod layers;
 mod listener;
 mod memory;
+mod name;
 mod normal_form;
 mod origin;
 mod resolve;

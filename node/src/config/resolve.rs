@@ -23,9 +23,10 @@ use super::keys::{self, KEYS};
 use super::layers::Layers;
 use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::memory;
+use super::name::{DATA_ROOT, default_name};
 use super::normal_form::normal_form;
 use super::origin::Origin;
-use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
+use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget};
 use super::sources::{self, SourceHistory, SourceUrls};
 use crate::stores;
 
@@ -389,13 +390,13 @@ impl Texts<'_> {
             }
         }
 
-        // macOS lacks this file, and must not use `uname` instead. A Mac takes its host name from the network that it is
-        // on, and under a new name the member would start with an empty data directory.
-        let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        self.defaults.push(("node.name", parse_name(host_name.trim()).unwrap_or_else(|_| "m1".to_owned())));
+        if self.layers.find("node.name").is_none() {
+            let name = default_name(self.layers)?;
+            self.defaults.push(("node.name", name));
+        }
         let name = self.text("node.name");
         self.defaults.extend([
-            ("node.data_dir", format!("./triune-data/{name}")),
+            ("node.data_dir", format!("{DATA_ROOT}/{name}")),
             ("node.listeners", Api::ALL_NAMES.to_owned()),
             ("node.initial_cluster", format!("{name}={}", self.text("peer.advertise"))),
             ("node.log_level", "info".to_owned()),
@@ -448,6 +449,9 @@ impl Texts<'_> {
         let is_broken = |(key, required): &(&str, &str)| !self.text(key).is_empty() && self.text(required).is_empty();
         if let Some((key, required)) = REQUIRES.into_iter().find(is_broken) {
             return Err(ConfigError::Requires { key, required });
+        }
+        if !self.text("oidc.roles_claim").is_empty() && self.layers.find("oidc.role_prefix").is_none() {
+            return Err(ConfigError::RolePrefixNeeded);
         }
         Ok(())
     }
@@ -532,7 +536,13 @@ impl Texts<'_> {
     fn setting(&self, key: &'static str) -> Setting {
         let origin = self.layers.find(key).map_or(Origin::Default, |written| written.origin.clone());
         let value = self.text(key);
-        let value = if key == sources::KEY.path { sources::without_passwords(&value) } else { value };
+        let value = if key == sources::KEY.path {
+            sources::without_passwords(&value)
+        } else if may_have_secret(&value) {
+            "(hidden)".to_owned()
+        } else {
+            value
+        };
         Setting { key, value, origin }
     }
 
@@ -604,4 +614,9 @@ pub(crate) fn check_distinct(members: &[InitialMember]) -> Result<(), InitialClu
         }
     }
     Ok(())
+}
+
+/// Whether a value must not be shown: a URL with a login, or a connection string in the wrong setting.
+fn may_have_secret(value: &str) -> bool {
+    (value.contains("://") && value.contains('@')) || value.to_ascii_lowercase().contains("password=")
 }

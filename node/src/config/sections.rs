@@ -24,7 +24,7 @@ use crate::stores;
 settings! {
     /// The section `node`.
     pub struct Node {
-        /// Member name, unique in the cluster [default: the host name, or m1 on macOS]
+        /// Member name, unique in the cluster [default: that of the existing data; else the host name, or m1 on macOS]
         name: String = parse_name, local("node.name", "name", "").named("NAME").per_member();
         /// Data directory [default: ./triune-data/<name>; dev: ./triune-dev]
         data_dir: PathBuf = |text| file(text)?.ok_or("a path"), local("node.data_dir", "data-dir", "").named("DIR");
@@ -134,7 +134,8 @@ settings! {
             shared("oidc.subject_claim", "oidc-subject-claim", "sub").named("CLAIM");
         /// Claim that lists the user's roles, such as groups or /realm_access/roles [default: none]
         roles_claim: Option<String> = optional_text, shared("oidc.roles_claim", "oidc-roles-claim", "").named("CLAIM");
-        /// Use only the values of --oidc-roles-claim with this prefix, and strip it
+        /// Use only the values of --oidc-roles-claim with this prefix, and strip it. Required with that flag; if it is
+        /// empty, any value names a role, except monitor and auditor
         role_prefix: String = |text| Ok(text.to_owned()),
             shared("oidc.role_prefix", "oidc-role-prefix", "").named("TEXT");
         /// Allow OIDC users to have the root role

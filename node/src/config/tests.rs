@@ -146,7 +146,7 @@ fn invalid_settings_are_rejected_with_advice() {
         "consensus.log_retention_size",
         "1MiB",
     );
-    rejected(&[("consensus.read", "index")], "consensus.read", "cache-lease, lease or read-index");
+    rejected(&[("consensus.read", "index")], "consensus.read", "read-index, cache-lease or lease");
     rejected(&[("consensus.clock_drift_max", "50%")], "clock_drift_max", "40%");
     rejected(&[("consensus.priority", "256")], "consensus.priority", "0 to 255");
     rejected(&[("etcd.auto_compaction_mode", "weekly")], "weekly", "periodic or revision");

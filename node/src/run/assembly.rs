@@ -72,7 +72,7 @@ pub(super) struct Services {
 pub(crate) async fn assemble(plan: &Plan, stop: &watch::Receiver<bool>) -> Result<Assembled, End> {
     let config = &plan.config;
     let mut listeners = settings::listeners(config).map_err(End::rejected)?;
-    let trace_exporter = trace_exporter(config).map_err(End::rejected)?;
+    let trace_exporter = TraceExporter::of_environment(&config.node.name);
     listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
     let mut host = Host::open_until(plan.member.clone(), stop).await?;
     host.is_read_only = config.is_read_only;
@@ -92,17 +92,6 @@ pub(crate) async fn assemble(plan: &Plan, stop: &watch::Receiver<bool>) -> Resul
             host.abandon().await;
             Err(End::rejected(error))
         }
-    }
-}
-
-fn trace_exporter(config: &Resolved) -> anyhow::Result<Option<TraceExporter>> {
-    match TraceExporter::of_environment(&config.node.name) {
-        // The variables may be right for the application's own exporter.
-        Err(error) if config.is_embedded => {
-            tracing::warn!("the member's traces are not exported: {error:#}");
-            Ok(None)
-        }
-        result => result,
     }
 }
 

@@ -1,7 +1,10 @@
 //! Sets up logging to stderr, as text or JSON, and writes the log's first lines.
 
+use std::fmt::Debug;
 use std::io::{self, IsTerminal as _, Write};
 
+use tracing::field::Field;
+use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt};
@@ -9,6 +12,7 @@ use triune_member::host::available_memory;
 
 use crate::config::{LogFormat, Origin, Resolved, memory_warnings, variables};
 use crate::log_level::LogLevel;
+use crate::printable::printable;
 use crate::stderr;
 
 /// Starts logging.
@@ -22,7 +26,10 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
     stderr::start()?;
     let lines = fmt::layer().with_writer(|| Stderr).with_thread_names(true).with_target(false);
     let layer = match node.log {
-        LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
+        LogFormat::Text => lines
+            .with_ansi(io::stderr().is_terminal())
+            .fmt_fields(fmt::format::debug_fn(write_field).delimited(" "))
+            .boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
     let _already = tracing_subscriber::registry().with(layer.with_filter(filter)).try_init();
@@ -41,6 +48,12 @@ pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
         tracing::debug!(key = setting.key, value = setting.value, origin = %setting.origin, "setting");
     }
     Ok(())
+}
+
+/// Writes one field of a line. It may have a name that a client has chosen, with line breaks or escape codes.
+fn write_field(line: &mut fmt::format::Writer<'_>, field: &Field, value: &dyn Debug) -> std::fmt::Result {
+    let value = printable(&format!("{value:?}"));
+    if field.name() == "message" { write!(line, "{value}") } else { write!(line, "{field}={value}") }
 }
 
 /// Queues the log for standard error. Each write gets one whole event.

@@ -37,6 +37,7 @@ pub(super) fn archive(Resolved { archive, sources, .. }: &Resolved) -> anyhow::R
     let store = triune_storage::bucket::open(url, "--archive").map_err(anyhow::Error::msg);
     Ok(Some(ArchiveSettings {
         store: store.context("cannot use --archive")?.into(),
+        url: url.to_string(),
         allows_standby: archive.allow_standby,
         sources: sources.keys().cloned().collect(),
         retention: archive.retention,

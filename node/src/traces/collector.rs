@@ -25,26 +25,21 @@ pub(super) fn connect(variables: &Variables, member: &str) -> anyhow::Result<Spa
     let files = TlsFiles::named_by(variables)?;
     let endpoint = variables.of_exporter("ENDPOINT").unwrap_or("http://localhost");
     let has_tls = !endpoint.starts_with("http://");
-    let mut exporter = match variables.of_exporter("PROTOCOL").unwrap_or("http/protobuf") {
-        "grpc" => {
-            let builder = SpanExporter::builder().with_tonic();
-            // An endpoint without a scheme has TLS unless this variable is set.
-            let is_insecure = !endpoint.contains("://") && variables.of_exporter("INSECURE") == Some("true");
-            if has_tls && !is_insecure { builder.with_tls_config(files.for_grpc()?) } else { builder }.build()?
+    let mut exporter = if variables.wants_grpc() {
+        let builder = SpanExporter::builder().with_tonic();
+        // An endpoint without a scheme has TLS unless this variable is set.
+        let is_insecure = !endpoint.contains("://") && variables.of_exporter("INSECURE") == Some("true");
+        if has_tls && !is_insecure { builder.with_tls_config(files.for_grpc()?) } else { builder }.build()?
+    } else {
+        if has_tls && !endpoint.starts_with("https://") {
+            bail!("the endpoint must begin with http:// or https://");
         }
-        "http/protobuf" => {
-            if has_tls && !endpoint.starts_with("https://") {
-                bail!("the endpoint must begin with http:// or https://");
-            }
-            let timeout_ms = variables.of_exporter("TIMEOUT").and_then(|ms| ms.parse().ok());
-            let client = Http {
-                tls: has_tls.then(|| files.for_http().map(Arc::new)).transpose()?,
-                timeout: timeout_ms
-                    .map_or(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis),
-            };
-            SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_http_client(client).build()?
-        }
-        other => bail!("the protocol is {other:?}; use http/protobuf or grpc"),
+        let timeout_ms = variables.of_exporter("TIMEOUT").and_then(|ms| ms.parse().ok());
+        let client = Http {
+            tls: has_tls.then(|| files.for_http().map(Arc::new)).transpose()?,
+            timeout: timeout_ms.map_or(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis),
+        };
+        SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_http_client(client).build()?
     };
     exporter.set_resource(&resource(member));
     Ok(exporter)

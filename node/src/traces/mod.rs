@@ -12,7 +12,6 @@ mod variables;
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::trace::SpanExporter as _;
 use tokio::sync::watch;
@@ -30,18 +29,25 @@ pub(crate) struct TraceExporter {
 }
 
 impl TraceExporter {
-    /// Reads the variables of this process. Returns `None` if they do not enable tracing. It does not connect yet.
-    ///
-    /// # Errors
-    /// If a variable is invalid, or names a file that cannot be read.
-    pub(crate) fn of_environment(member: &str) -> anyhow::Result<Option<Self>> {
+    /// Reads the variables of this process. Returns `None` if they do not enable tracing, and with a warning if they name no
+    /// usable collector. It does not connect yet.
+    pub(crate) fn of_environment(member: &str) -> Option<Self> {
         let variables = Variables::of_process();
-        if !variables.is_export_enabled()? {
-            return Ok(None);
+        if !variables.is_export_enabled() {
+            return None;
         }
-        let traces = Traces::new(variables.trace_settings()?);
-        let collector = collector::connect(&variables, member).context("the OTEL_EXPORTER_OTLP_ variables")?;
-        Ok(Some(Self { traces, collector, is_failing: false }))
+        match collector::connect(&variables, member) {
+            Ok(collector) => {
+                Some(Self { traces: Traces::new(variables.trace_settings()), collector, is_failing: false })
+            }
+            Err(error) => {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "traces are not exported; check the OTEL_EXPORTER_OTLP_ variables"
+                );
+                None
+            }
+        }
     }
 
     /// Returns the queue that the ports must fill.

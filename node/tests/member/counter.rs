@@ -13,9 +13,8 @@ use prost::Message;
 use triune_member::ClusterVersion;
 use triune_member::api::{CommandId, RequestError};
 use triune_member::store::{
-    Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderState,
-    LocalWork, MultiGroup, Operation, Origin, Outcome, Payload, Preconditions, Properties, Setup, StateError, Step,
-    Ticket, Weight,
+    Body, Branch, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderReply, LeaderRequest, Operation,
+    Origin, Outcome, Payload, Properties, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 
@@ -99,8 +98,6 @@ impl Engine for Counter {
     type Stored = u64;
 
     const PROPERTIES: Properties = Properties::new(&[TABLE]);
-    const CAPABILITIES: Capabilities<Self> =
-        Capabilities::NONE.with_preconditions().with_local_work().with_multi_group().with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<u64, StateError> {
         u64::decode(rows.get(TABLE, KEY)?.unwrap_or_default()).map_err(|_| StateError::Corrupt { key: KEY.to_vec() })
@@ -134,9 +131,7 @@ impl Engine for Counter {
     fn digest(&self) -> u64 {
         self.value
     }
-}
 
-impl Preconditions for Counter {
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
         Ok(op.expect.is_none_or(|value| value == self.value))
     }
@@ -147,35 +142,32 @@ impl Preconditions for Counter {
         }
         Ok(())
     }
-}
 
-impl LocalWork for Counter {
     fn turn(&mut self, _: &mut Context<Self>) -> Result<(), StoreError> {
         self.turns += 1;
         Ok(())
     }
-}
 
-impl MultiGroup for Counter {
     fn coordinate(_: &mut impl Groups<Self>) {
         COORDINATIONS.set(COORDINATIONS.get() + 1);
     }
-}
-
-impl LeaderState for Counter {
-    type Request = Request;
-    type Response = Total;
 
     fn end(&mut self, _: &mut Context<Self>) {
         self.leader = Leader::default();
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, surcharge: i64) -> LeaderReply<Total> {
-        self.leader.surcharge = Some(surcharge);
-        for (id, op) in self.leader.waiting.drain(..) {
-            cx.prepared(id, Op { amount: op.amount + surcharge, ..op });
-        }
-        LeaderReply::Now(Total(self.leader.unconcluded))
+    fn request(&mut self, cx: &mut Context<Self>, request: &LeaderRequest) -> LeaderReply<Bytes> {
+        request.serve(|surcharge: Request| {
+            self.leader.surcharge = Some(surcharge);
+            for (id, op) in self.leader.waiting.drain(..) {
+                cx.prepared(id, Op { amount: op.amount + surcharge, ..op });
+            }
+            LeaderReply::Now(Total(self.leader.unconcluded))
+        })
+    }
+
+    fn decode_response(response: Bytes) -> Option<Self::Reply> {
+        <Total as prost::Message>::decode(response).ok()
     }
 
     fn prepare(&mut self, _: &mut Context<Self>, id: CommandId, op: Op) -> Option<Op> {
@@ -195,7 +187,7 @@ impl LeaderState for Counter {
 }
 
 thread_local! {
-    /// The calls of `MultiGroup::coordinate` by all members of this thread's test.
+    /// The calls of `Engine::coordinate` by all members of this thread's test.
     pub(crate) static COORDINATIONS: Cell<u64> = const { Cell::new(0) };
 }
 

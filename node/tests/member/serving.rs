@@ -309,6 +309,21 @@ fn history_is_compacted_early_and_never_raises_the_alarm() {
 }
 
 #[test]
+fn a_store_that_is_nearly_full_keeps_a_quarter_of_its_quota_as_history() {
+    let mut c = with_auto_compaction();
+    let leader = c.leader().unwrap();
+    for key in 0..30 {
+        c.call(leader, put(&format!("live{key}"), &"x".repeat(1_000))).unwrap();
+    }
+    for revision in 32..130 {
+        c.call(leader, put("live0", &"x".repeat(1_000))).unwrap();
+        c.run_for(secs(1));
+        let range = mvcc::RangeOp { key: "live0".into(), revision: revision - 8, ..Default::default() };
+        c.call(leader, read_call(kv::Query::Range(range), Consistency::Linearizable)).unwrap();
+    }
+}
+
+#[test]
 fn the_quotas_alarm_is_cleared_when_keys_are_deleted_even_if_its_member_is_down() {
     for is_down in [false, true] {
         let mut c = with_auto_compaction();

@@ -313,7 +313,9 @@ impl Site {
         std::fs::write(&password, "secret").unwrap();
         cluster.flag(format!("--root-password-file={}", password.display()).leak());
         cluster.flag(format!("--oidc-issuer={}", issuer.url).leak());
-        for flag in ["--oidc-audience=triune", "--oidc-roles-claim=groups"].iter().chain(flags) {
+        let has_prefix = flags.iter().any(|flag| flag.starts_with("--oidc-role-prefix"));
+        let prefix = (!has_prefix).then_some(&"--oidc-role-prefix=");
+        for flag in ["--oidc-audience=triune", "--oidc-roles-claim=groups"].iter().chain(prefix).chain(flags) {
             cluster.flag(flag);
         }
         cluster.bootstrap();

@@ -163,6 +163,7 @@ fn member_hunts() -> impl Iterator<Item = Hunt> {
             Mutant::NoReceipts => Symptom::Contains("twice"),
             Mutant::BackupWithoutFreeze => Symptom::StartsWith("restored on"),
             Mutant::NoStamps => Symptom::StartsWith("Kafka transaction"),
+            Mutant::FastestClockWins => Symptom::StartsWith("the log time of"),
             Mutant::CutByLogTime => Symptom::StartsWith("the cut is no instant"),
         };
         let with_bug = member::Options::with_mutant(protocol, mutant);

@@ -6,13 +6,14 @@ use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::{ObjectError, ObjectStore};
+use crate::private::{DIR_MODE, FILE_MODE};
 
 pub(super) struct Directory {
     pub(super) root: PathBuf,
@@ -55,9 +56,9 @@ impl Directory {
 
     /// Writes and syncs a file, and creates its directories.
     fn write(&self, path: &Path, object: &[u8]) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.root))?;
+        DirBuilder::new().recursive(true).mode(DIR_MODE).create(path.parent().unwrap_or(&self.root))?;
         // The file is not truncated, so that neither a reader nor a crash ever finds a replaced object empty.
-        let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+        let mut file = File::options().write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?;
         let is_new = file.metadata()?.len() == 0;
         let written = file.write_all(object).and_then(|()| file.sync_all());
         if written.is_err() && is_new {

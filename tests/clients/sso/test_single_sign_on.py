@@ -75,7 +75,8 @@ def programs():
 
 def test_token_refresh_and_key_rotation(programs, cluster):
     issuer = Issuer(cluster)
-    start(cluster, f"--oidc-issuer={issuer.url}", "--oidc-roles-claim=groups", f"--oidc-grace-period={GRACE_SECONDS}s")
+    roles = ["--oidc-roles-claim=groups", "--oidc-role-prefix="]
+    start(cluster, f"--oidc-issuer={issuer.url}", *roles, f"--oidc-grace-period={GRACE_SECONDS}s")
     etcdctl = ["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "role"]
     output(*etcdctl, "add", "app")
     for space in ["app", ".triune/cache/*/", ".triune/channel/", ".triune/mq/", ".triune/group/"]:

@@ -25,7 +25,7 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// rolling upgrade.
 ///
 /// It does not cover the messages inside the frames. The application sends a new one only when all peers understand it.
-pub const PROTOCOL_VERSION: u16 = 18;
+pub const PROTOCOL_VERSION: u16 = 19;
 /// The size limit of the application's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.

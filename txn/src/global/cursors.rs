@@ -25,9 +25,8 @@ use prost::Message;
 use triune_member::api::{Reply, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Admission, Body, Capabilities, CommandError, Context, Deferrable, Diagnostics, Engine, Failure, KeptReplies, Op,
-    Operation, Origin, Outcome, Payload, Permissions, Preconditions, Properties, Resources, Rng, Setup, StateError,
-    Step, Ticket, Weight,
+    Body, CommandError, Context, Deferrable, Engine, Failure, KeptReplies, Op, Operation, Origin, Outcome, Payload,
+    Properties, Rng, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -137,8 +136,6 @@ impl Engine for Cursors {
 
     const PROPERTIES: Properties =
         Properties { in_every_group: false, can_be_added: true, ..Properties::new(&[TABLE]) };
-    const CAPABILITIES: Capabilities<Self> =
-        Capabilities::NONE.with_admission().with_permissions().with_preconditions().with_resources().with_diagnostics();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
@@ -211,16 +208,12 @@ impl Engine for Cursors {
     fn digest(&self) -> u64 {
         self.digest
     }
-}
 
-impl Admission for Cursors {
     fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), RequestError> {
         let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
         if is_valid { Ok(()) } else { Err(RequestError::Invalid("cursor name must be 1 to 512 bytes long".into())) }
     }
-}
 
-impl Permissions for Cursors {
     fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), RequestError> {
         txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
     }
@@ -228,9 +221,7 @@ impl Permissions for Cursors {
     fn may_read(&self, account: &Account, query: &CursorQuery) -> bool {
         matches!(query, CursorQuery::Value { name, .. } if account.allows(Access::Read, Resource::Named(NAMESPACE, name)))
     }
-}
 
-impl Preconditions for Cursors {
     fn compares_hold(&self, origin: &Origin, txn: &CursorTxn) -> Result<bool, Failure> {
         if let Some(once) = &txn.once {
             self.check_ids(once, origin.stamp_ms)?;
@@ -254,15 +245,11 @@ impl Preconditions for Cursors {
         }
         Ok(())
     }
-}
 
-impl Resources for Cursors {
     fn set_limits(&mut self, limits: &LimitValues) {
         self.bytes_max = limits.get(limits::CURSOR_BYTES);
     }
-}
 
-impl Diagnostics for Cursors {
     fn check_invariants(&self) {
         let deadlines = self.cursors.iter().filter_map(|(name, it)| Some((it.deadline_ms?, Arc::clone(name))));
         assert_eq!(

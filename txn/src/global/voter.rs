@@ -9,7 +9,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use triune_member::MemberClient;
 use triune_member::api::{Call, Header, Reply, RequestError};
-use triune_member::store::{LeaderState, Op};
+use triune_member::store::{Engine, Op};
 use triune_transport::{GroupId, Nanos};
 
 use super::Branch;
@@ -54,7 +54,7 @@ pub trait Shares: fmt::Debug + Send {
 /// A store that locks keys between its vote and the outcome, as [`Decisions`](super::Decisions) sees it.
 ///
 /// The locks are replicated state. Nothing may read, change, evict or move a key while it is locked.
-pub trait Voter: LeaderState {
+pub trait Voter: Engine {
     /// Lists the transactions that this replica has prepared and not finished.
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn>;
     /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.

@@ -16,8 +16,8 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::passfile;
 use super::tls::Tls;
+use super::{environment, passfile};
 use crate::url::{self, Options, UrlError, positive};
 
 /// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq accepts them.
@@ -147,6 +147,7 @@ impl FromStr for Connector {
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         let mut options = url::parse(text, ["postgres://", "postgresql://"], &NAMES)?;
+        environment::apply(&mut options, |name| env::var(name).ok())?;
         if !matches!(options.remove("target_session_attrs").as_deref(), None | Some("read-write" | "primary")) {
             return Err(UrlError("only a primary can be used; leave out target_session_attrs".into()));
         }

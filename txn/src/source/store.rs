@@ -27,8 +27,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, Reply, RequestError};
 use triune_member::store::{
-    self, Body, Capabilities, CommandError, Context, Deferrable, Engine, Failure, LocalWork, Notice, Operation, Origin,
-    Outcome, Payload, Permissions, Preconditions, Properties, Rewound, Setup, StateError, Step, Ticket, Weight,
+    self, Body, CommandError, Context, Deferrable, Engine, Failure, Notice, Operation, Origin, Outcome, Payload,
+    Properties, Rewound, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, Table};
@@ -377,8 +377,6 @@ impl Engine for SourceStore {
 
     const PROPERTIES: Properties =
         Properties { in_every_group: false, can_be_added: true, ..Properties::new(&[CURSORS, BATCHES]) };
-    const CAPABILITIES: Capabilities<Self> =
-        Capabilities::NONE.with_permissions().with_preconditions().with_local_work();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let view = rows.view()?;
@@ -443,17 +441,13 @@ impl Engine for SourceStore {
             digest.wrapping_add(u64::from(cursor) << 32).wrapping_add(source.checksum)
         })
     }
-}
 
-impl Permissions for SourceStore {
     /// A batch runs as the source's user. No client can send one, and the other stores check the permissions for its
     /// effects.
     fn may_apply(&self, _: &Account, op: &Op) -> Result<(), RequestError> {
         if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
-}
 
-impl Preconditions for SourceStore {
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
         let cursor = self.sources.get(&op.name).map(|source| &source.cursor);
         Ok(match (&op.change, cursor) {
@@ -477,9 +471,7 @@ impl Preconditions for SourceStore {
         }
         Ok(())
     }
-}
 
-impl LocalWork for SourceStore {
     fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
         let Notice::Rewound(Rewound { is_promotion, .. }) = notice else { return };
         for (name, Source { cursor, .. }) in &mut self.sources {

@@ -14,6 +14,7 @@ use super::login::Login;
 use super::progress::{EarlyReplies, PendingCommand, Progress};
 use crate::messages::{Client, ClientKind, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
+use crate::model::resp::Discard;
 use crate::store::txn::Watched;
 use crate::{Batch, Command, Parser, Protocol, Splices, Writer};
 
@@ -42,6 +43,8 @@ pub(crate) struct Connection {
     /// Whether the client has closed its side.
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
+    /// The rest of a request that was rejected for its size.
+    pub(super) discard: Discard,
     pub(super) progress: Progress,
     pub(super) pending: PendingCommand,
     /// The groups for which a command has waited too long, each with `received_bytes` at that time. The commands behind it
@@ -137,6 +140,7 @@ impl Connection {
             received_bytes: 0,
             input_ended: false,
             parser: Parser::default(),
+            discard: Discard::default(),
             progress: Progress::Ready,
             pending: PendingCommand::default(),
             overdue_input: Vec::new(),

@@ -24,6 +24,7 @@ use super::route::{Route, as_own_copy, flushes_own_database, has_effect, is_redi
 use crate::leader::router::Node;
 use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES};
 use crate::model::partition::SlotMap;
+use crate::model::resp::ProtocolError;
 use crate::model::waiters::queues_of;
 use crate::{Batch, Command, Flags, Parser, encode_request};
 
@@ -50,6 +51,14 @@ impl Clients {
                 conn.flow = Flow::Resume;
                 break;
             }
+            if !conn.discard.is_done() {
+                match conn.discard.consume(&input) {
+                    Ok(0) => break,
+                    Ok(consumed) => input.advance(consumed),
+                    Err(error) => self.close_for(conn, error),
+                }
+                continue;
+            }
             if let Some(consumed) = conn.write_early_reply(input.len()) {
                 input.advance(consumed);
                 continue;
@@ -61,10 +70,14 @@ impl Clients {
             // Before a login the parser accepts only small requests. A command that has begun must still parse again,
             // even if its user has lost the login meanwhile. The member's own program is trusted, and gets `NOAUTH`.
             parser.before_login = conn.login.is_none() && !conn.client.kind.is_embedded() && !conn.pending.has_run();
+            parser.bytes_max = Some(self.router.settings.request_limit.0);
             parser.accepts_tokens = self.users.subjects.is_some();
             conn.check_token_expiry(self.router.time.now, Nanos::ZERO);
 
             let consumed = self.run_next(clock, conn, &mut parser, &input);
+            if !conn.discard.is_done() {
+                continue;
+            }
             if consumed == 0 {
                 // A transaction may wait after its commands are recorded. They must not join another client's batch.
                 self.end_batch(conn, self.router.time.now, 0);
@@ -96,10 +109,13 @@ impl Clients {
         let request = match parser.parse(input) {
             Ok(Some(request)) => request,
             Ok(None) => return 0,
+            Err(ProtocolError::TooLarge) => {
+                conn.discard = parser.abandon();
+                self.reject_too_large(conn);
+                return 0;
+            }
             Err(error) => {
-                conn.reply().error(error.to_string());
-                self.counters.protocol_errors += 1;
-                self.close(conn, Flow::Finish);
+                self.close_for(conn, error);
                 return 0;
             }
         };
@@ -135,6 +151,22 @@ impl Clients {
         conn.apply_reply_mode(start);
         self.counters.commands += 1;
         request.consumed
+    }
+
+    fn close_for(&mut self, conn: &mut Connection, error: ProtocolError) {
+        conn.reply().error(error.to_string());
+        self.counters.protocol_errors += 1;
+        self.close(conn, Flow::Finish);
+    }
+
+    /// Replies before the request has arrived. Most clients read only when they have sent it all, so the connection stays.
+    fn reject_too_large(&self, conn: &mut Connection) {
+        if let Some(multi) = &mut conn.multi {
+            multi.failed = true;
+        }
+        let start = conn.output.len();
+        conn.reply().error(self.router.settings.request_limit.exceeded());
+        conn.apply_reply_mode(start);
     }
 
     /// Runs one command, or forwards it. The command is the first `size` bytes of `input`.

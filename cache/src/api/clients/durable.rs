@@ -17,7 +17,8 @@ impl Clients {
     pub(super) fn call_batch(&mut self, conn: &mut Connection, batch: Batch, writes: bool) -> Result<Reply, Stop> {
         let stream_node_entries = self.router.settings.tuning.stream_node_entries;
         let has_blocked = conn.pending.has_blocked();
-        let batch = Batch { stream_node_entries, has_blocked, ..batch };
+        let reply_mib_max = self.router.settings.capacities.reply_mib_max();
+        let batch = Batch { stream_node_entries, has_blocked, reply_mib_max, ..batch };
         let request = if writes {
             DurableRequest::Write(Batch { bytes_max: self.router.settings.maxmemory, ..batch })
         } else {

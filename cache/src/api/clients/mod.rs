@@ -395,7 +395,11 @@ impl Clients {
     }
 
     pub(crate) fn capacities_used(&self) -> Capacities {
-        Capacities { script_bytes: self.scripts.sources.bytes(), tracking_bytes: self.tracking.table_bytes() }
+        Capacities {
+            script_bytes: self.scripts.sources.bytes(),
+            tracking_bytes: self.tracking.table_bytes(),
+            reply_bytes: 0,
+        }
     }
 
     #[cfg(feature = "testing")]

@@ -195,7 +195,7 @@ impl Clients {
         if !self.subscribers.is_empty() {
             let call = self.router.next_number();
             self.draining_groups.insert(group, call);
-            // Unlike a barrier, a read needs the lease, so its reply also shows that no later leader has published.
+            // Unlike a barrier, a read is confirmed, so its reply also shows that no later leader has published.
             let read = Job { call, action: Action::Read.into(), ..Job::default() };
             self.router.send_to_leader(group, ToLeader::Job(read));
         }

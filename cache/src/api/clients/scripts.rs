@@ -118,7 +118,11 @@ impl Clients {
             ..Context::default()
         };
 
-        let batch = Batch { bytes_max: self.router.settings.maxmemory, ..batch };
+        let batch = Batch {
+            bytes_max: self.router.settings.maxmemory,
+            reply_mib_max: self.router.settings.capacities.reply_mib_max(),
+            ..batch
+        };
         let context = Some(Box::new(context));
         let job = Job {
             call,

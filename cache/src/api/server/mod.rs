@@ -330,6 +330,7 @@ impl Server {
                 }
                 self.clients.limit_memory();
             }
+            self.confirm_term(group);
         }
 
         if self.clients.has_trackers() {

@@ -162,9 +162,11 @@ impl Server {
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &mut self.clients.router;
         for group in router.led_groups() {
-            if let Some(leader) = &mut router.by_group[group].local_leader
-                && let Some(caller) = leader.end_request(call)
-            {
+            let Some(leader) = &mut router.by_group[group].local_leader else { continue };
+            if leader.confirms_under(call) {
+                return leader.end_confirmation(&result);
+            }
+            if let Some(caller) = leader.end_request(call) {
                 return leader.respond(caller, result);
             }
         }
@@ -183,6 +185,16 @@ impl Server {
             self.clients.on_durable_result(call, result);
         } else {
             self.transfers.on_result(&mut self.clients.router, call, result);
+        }
+    }
+
+    /// Makes the read that the messages of the group's local leader wait for, if any do.
+    pub(super) fn confirm_term(&mut self, group: GroupId) {
+        let router = &mut self.clients.router;
+        if router.by_group[group].local_leader.as_ref().is_some_and(Leader::needs_confirmation) {
+            let call = router.next_number();
+            let leader = router.by_group[group].local_leader.as_mut();
+            router.effects.extend(leader.map(|leader| leader.begin_confirmation(call)));
         }
     }
 

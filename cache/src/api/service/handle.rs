@@ -192,6 +192,11 @@ impl CacheService {
         (report.hits, report.misses)
     }
 
+    /// Whether an import from Redis has not cut over, so that its keys do not expire.
+    pub fn has_open_import(&self, status: &Status) -> bool {
+        status.reports.get::<crate::store::Report>().has_open_import
+    }
+
     /// Returns what the plan of a slot migration needs to know of this member. `status` is its own.
     pub fn survey(&self, status: &Status) -> Survey {
         let counters = self.stats().counters;

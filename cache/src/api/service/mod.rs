@@ -157,6 +157,8 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         capacities: Capacities {
             script_bytes: member.limits.len(limits::SCRIPT_BYTES),
             tracking_bytes: member.limits.len(limits::TRACKING_BYTES),
+            // A reply is in memory twice while it passes to its connection.
+            reply_bytes: member.memory.buffer_bytes(Capacities::default().reply_bytes),
         },
         request_limit: RequestLimit(settings.request_bytes_max),
         busy_reply_threshold_ms: 5000,

@@ -94,9 +94,14 @@ async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> U
 /// `ACL SETUSER`. The update was computed for one revision of the user, and conflicts with any other.
 async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<UserResult, RequestError> {
     let Update { name, revision, enabled, rules, passwords: changes } = update;
-    let old = logins.catch_up().await.user(&name).map(|account| account.user.clone()).unwrap_or_default();
+    let accounts = logins.catch_up().await;
+    let old = accounts.user(&name).map(|account| account.user.clone()).unwrap_or_default();
     if old.revision != revision {
         return Ok(UserResult::Conflict);
+    }
+
+    if name == "default" && !accounts.is_enabled() && !(enabled && rules.nopass) {
+        return Ok(UserResult::Rejected(OTHER_PORTS_STAY_OPEN.into()));
     }
 
     // Hashing a password is slow, so it runs on another thread.
@@ -185,3 +190,6 @@ pub(super) fn subject_of(principal: &Principal) -> Option<Arc<Subject>> {
 }
 
 const ROOT_IS_NEEDED: &str = "ERR The 'root' user cannot be removed or disabled while authentication is enabled";
+
+const OTHER_PORTS_STAY_OPEN: &str = "ERR a password for the user 'default' would leave the etcd and Kafka ports and backups open; \
+    enable authentication with --root-password-file";

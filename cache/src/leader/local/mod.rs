@@ -2,7 +2,7 @@
 //! data group, it also makes the other members' requests to the log (`forwarded.rs`).
 //!
 //! ```text
-//! job ─▶ queue ── lease ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
+//! job ─▶ queue ── lease ──▶ run ─▶ unconfirmed ── read, lease ──▶ outbox
 //!         ▲ │
 //!       deferred
 //! ```
@@ -11,11 +11,12 @@
 //! the term.
 //!
 //! 1. A job runs only under the lease, after this member has applied all entries of earlier terms.
-//! 2. Its reply and its messages are sent only if the lease is still valid afterwards. Leases do not overlap, so no
-//!    later leader can have published anything.
+//! 2. Its reply and its messages are sent only if the term still lasts afterwards (`confirmation.rs`). So no later
+//!    leader can have published anything.
 
 mod backpressure;
 mod client_lists;
+mod confirmation;
 mod effect;
 mod forwarded;
 mod interests;
@@ -36,6 +37,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::backpressure::Backlogs;
 use self::client_lists::ClientListQueries;
+use self::confirmation::Unconfirmed;
 pub use self::effect::Effect;
 use self::forwarded::Forwarded;
 use self::interests::Interests;
@@ -43,8 +45,8 @@ use self::publishing::Publishing;
 use self::scripts::Scripts;
 use self::slots::Placement;
 use crate::messages::{
-    Action, CLOSE_AFTER, Clock, FIRST_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
-    ToClients, ToLeader, TxnId, for_each_command, reply_bytes_max,
+    Action, CLOSE_AFTER, Clock, DurableRequest, DurableResult, FIRST_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication,
+    Reading, Reply, Settings, Status, ToClients, ToLeader, TxnId, for_each_command, reply_bytes_max,
 };
 use crate::model::partition::{Layout, SlotSet};
 use crate::store::txn::Txn;
@@ -96,8 +98,8 @@ pub(crate) struct Leader {
     /// The size above which the replies of a `MULTI` are dropped, because no connection could buffer them.
     reply_bytes_max: u64,
 
-    /// Messages that may be sent once the lease is revalidated (invariant 2).
-    unconfirmed: Vec<(NodeId, ToClients)>,
+    /// Messages that wait for invariant 2.
+    unconfirmed: Unconfirmed,
     /// Messages that may be sent now.
     outbox: Vec<(NodeId, ToClients)>,
 }
@@ -152,7 +154,7 @@ impl Leader {
             congested: false,
             backlogs: Backlogs::default(),
             reply_bytes_max: reply_bytes_max(settings),
-            unconfirmed: Vec::new(),
+            unconfirmed: Unconfirmed::default(),
             outbox: Vec::new(),
         }
     }
@@ -290,7 +292,7 @@ impl Leader {
         self.publishing.forget(node);
         self.forget_scripts(node);
         self.remove_from_client_lists(node);
-        self.unconfirmed.retain(|(to, _)| *to != node);
+        self.unconfirmed.forget(node);
         self.outbox.retain(|(to, _)| *to != node);
     }
 
@@ -336,7 +338,7 @@ impl Leader {
 
         // A frozen leader still sends the results of the jobs that have run.
         if !self.unconfirmed.is_empty() && self.stage != Stage::Starting && self.has_lease(&clock.read()) {
-            self.outbox.append(&mut self.unconfirmed);
+            self.unconfirmed.release(&mut self.outbox);
         }
         // A member that has not registered yet would miss the end.
         if self.stage == Stage::Frozen && self.absent.is_empty() {
@@ -348,6 +350,25 @@ impl Leader {
             self.cancel(..);
         }
         mem::take(&mut self.outbox)
+    }
+
+    /// Whether messages wait for a [`DurableRequest::Confirm`] that must be made now.
+    pub(crate) const fn needs_confirmation(&self) -> bool {
+        self.unconfirmed.needs_read()
+    }
+
+    pub(crate) fn begin_confirmation(&mut self, call: u64) -> Effect {
+        self.unconfirmed.begin_read(call);
+        Effect::Durable(call, self.group, DurableRequest::Confirm)
+    }
+
+    pub(crate) fn confirms_under(&self, call: u64) -> bool {
+        self.unconfirmed.reads_under(call)
+    }
+
+    /// The read also succeeds if a later leader has served it. But this member has then lost its lease before.
+    pub(crate) const fn end_confirmation(&mut self, result: &DurableResult) {
+        self.unconfirmed.end_read(matches!(result, DurableResult::Step(_)));
     }
 
     /// Requests the lease only while it is in use, because after a crash the next election waits for its end.
@@ -378,6 +399,7 @@ impl Leader {
         }
         let reply = match self.placement_of(&job) {
             Placement::Here => {
+                self.unconfirmed.require_read();
                 if job.is_resent {
                     self.announce_repeat();
                 }
@@ -469,10 +491,10 @@ impl Leader {
         }
     }
 
-    /// Sends the reply as soon as the lease is revalidated.
+    /// Sends the reply as soon as the term is confirmed.
     fn reply(&mut self, (node, call): Caller, reply: Reply) {
         self.backlogs.add(node, reply.bytes.len());
-        self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
+        self.unconfirmed.push(node, ToClients::Reply(Reply { call, ..reply }));
     }
 
     /// Sends a reply without a check of the lease. This is only for replies that reveal no state.

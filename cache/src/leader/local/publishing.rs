@@ -90,24 +90,24 @@ impl Leader {
         }
     }
 
-    /// Sends a publication once the lease is confirmed. Returns the number of subscriptions that it matches.
+    /// Sends a publication once the term is confirmed. Returns the number of subscriptions that it matches.
     pub(super) fn publish(&mut self, publication: Publication) -> usize {
         self.start_publishing();
         let (nodes, count) = self.interests.audience(&publication);
         for node in nodes.intersection(&self.publishing.started) {
-            self.unconfirmed.push((*node, ToClients::Publication(publication.clone())));
+            self.unconfirmed.push(*node, ToClients::Publication(publication.clone()));
         }
         self.publishing.add_to_backlog(publication);
         count
     }
 
-    /// Sends the publication of a committed entry. That needs no lease, but must not overtake what waits for one.
+    /// Sends the publication of a committed entry. That needs no confirmation, but must not overtake what waits for one.
     pub(super) fn publish_committed(&mut self, publication: Publication) {
         self.start_publishing();
         let must_wait = !self.unconfirmed.is_empty();
         self.publish(publication);
         if !must_wait {
-            self.outbox.append(&mut self.unconfirmed);
+            self.unconfirmed.release(&mut self.outbox);
         }
     }
 
@@ -132,7 +132,9 @@ impl Leader {
                     self.send_boundary(node, BoundaryKind::Repeat);
                 }
                 let missed = self.publishing.backlog.iter().filter(|it| self.interests.audience(it).0.contains(&node));
-                self.unconfirmed.extend(missed.map(|it| (node, ToClients::Publication(it.clone()))));
+                for publication in missed {
+                    self.unconfirmed.push(node, ToClients::Publication(publication.clone()));
+                }
             } else {
                 self.send_boundary(node, BoundaryKind::LateStart);
             }
@@ -159,7 +161,7 @@ impl Leader {
     fn has_pending_publications(&self) -> bool {
         self.scripts.is_committing_publications()
             || !self.forwarded.running.is_empty()
-            || self.unconfirmed.iter().any(|(_, message)| matches!(message, ToClients::Publication(_)))
+            || self.unconfirmed.has_publications()
     }
 
     /// A boundary needs no lease.

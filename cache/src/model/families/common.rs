@@ -8,7 +8,7 @@ use crate::model::error::{Error, Result};
 use crate::model::glob::glob_match;
 use crate::model::hash::Rng;
 use crate::model::keyspace::Entry;
-use crate::model::resp::{BULK_BYTES_MAX, Writer};
+use crate::model::resp::Writer;
 use crate::model::table::{Item, Table};
 use crate::model::value::{Element, Elements, Side, Variant};
 
@@ -25,8 +25,8 @@ pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
 /// Writes one value of a reply that began at `start`, unless the reply is too large. A request can name the same large
 /// value many times.
 pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {
-    if out.buffer.len() - start > BULK_BYTES_MAX {
-        return Err(Error::REPLY_TOO_LARGE);
+    if out.buffer.len() - start > out.bytes_max {
+        return Err(Error::reply_too_large(out.bytes_max));
     }
     out.optional(value);
     Ok(())
@@ -209,7 +209,7 @@ impl Draw {
         }
         for &item in items {
             // Only a negative count repeats elements, so only then can the reply be far larger than the collection.
-            if self.repeats() && out.buffer.len() - start > BULK_BYTES_MAX {
+            if self.repeats() && out.buffer.len() - start > out.bytes_max {
                 return Err(Error::OUT_OF_RANGE);
             }
             element(out, item.name(), self.with_values.then_some(|out: &mut Writer| value(out, item)));

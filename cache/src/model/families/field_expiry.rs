@@ -14,7 +14,6 @@ use super::{Args, Context};
 use crate::model::deadlines::resolve;
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, Keyspace};
-use crate::model::resp::BULK_BYTES_MAX;
 use crate::model::value::{Edit, Field, Hash};
 
 /// What happens to the deadline of a field.
@@ -265,7 +264,9 @@ fn get_and_change(cx: &mut Context, key: &[u8], names: Args, change: Change) -> 
 fn pay_for_values(cx: &mut Context, key: &[u8], names: Args) -> Result {
     let Some(hash) = cx.db.hash(key)? else { return Ok(()) };
     match names.iter().filter_map(|name| hash.get(name)).map(<[u8]>::len).sum::<usize>() {
-        bytes if bytes > BULK_BYTES_MAX => Err(Error::new("LIMIT the values of the fields exceed 512 MiB")),
+        bytes if bytes > cx.out.bytes_max => {
+            Err(format!("LIMIT the values of the fields exceed {} MiB", cx.out.bytes_max >> 20).into())
+        }
         bytes => cx.db.spend(bytes as u64),
     }
 }

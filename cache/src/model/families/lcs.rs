@@ -6,7 +6,7 @@ use super::args::{int, leading};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::Entry;
-use crate::model::resp::{BULK_BYTES_MAX, Writer};
+use crate::model::resp::Writer;
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]`
 pub(crate) fn lcs(cx: &mut Context, args: Args) -> Result {
@@ -28,19 +28,20 @@ pub(crate) fn lcs(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::SYNTAX),
         }
     }
+    let bytes_max = cx.out.bytes_max;
     match (only_len, indexes) {
         (true, true) => return Err(Error::new("ERR If you want both the length and indexes, please just use IDX.")),
-        (true, false) => cx.out.count(align(a, b)?.len()),
-        (false, true) => write_matches(&mut cx.out, &align(a, b)?, len_min, with_len),
-        (false, false) => cx.out.bulk(&align(a, b)?.iter().rev().map(|&[i, _]| a[i]).collect::<Vec<_>>()),
+        (true, false) => cx.out.count(align(a, b, bytes_max)?.len()),
+        (false, true) => write_matches(&mut cx.out, &align(a, b, bytes_max)?, len_min, with_len),
+        (false, false) => cx.out.bulk(&align(a, b, bytes_max)?.iter().rev().map(|&[i, _]| a[i]).collect::<Vec<_>>()),
     }
     Ok(())
 }
 
 /// Returns the positions of the common bytes in both strings, last first.
-fn align(a: &[u8], b: &[u8]) -> Result<Vec<[usize; 2]>> {
+fn align(a: &[u8], b: &[u8], bytes_max: usize) -> Result<Vec<[usize; 2]>> {
     let width = b.len() + 1;
-    if width.saturating_mul(a.len() + 1) > BULK_BYTES_MAX / 4 {
+    if width.saturating_mul(a.len() + 1) > bytes_max / 4 {
         return Err(Error::new("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
     }
     // `lengths[i * width + j]` is the length of the result for the first `i` bytes of `a` and `j` bytes of `b`.

@@ -14,7 +14,6 @@ use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, View};
 use crate::model::number::parse_lenient_float;
-use crate::model::resp::BULK_BYTES_MAX;
 use crate::model::value::{Collection, Element, Hash, List, Set, Side, Value};
 
 #[derive(Default)]
@@ -53,7 +52,8 @@ pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let elements = sort.elements(db, key)?.into_iter();
     // A negative offset counts as 0, and a negative count takes everything.
     let page = elements.skip(offset.try_into().unwrap_or(0)).take(count.try_into().unwrap_or(usize::MAX));
-    let values = bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))))?;
+    let values =
+        bounded(page.flat_map(|element| sort.get.iter().map(move |get| lookup(db, get, element))), cx.out.bytes_max)?;
     db.spend(1)?;
     if let Some(destination) = sort.store {
         let values: Vec<_> = values.into_iter().map(|value| value.unwrap_or_default().to_vec()).collect();
@@ -140,13 +140,13 @@ impl<'a> Sort<'a> {
 }
 
 /// Collects the values, unless they are too large. `GET` patterns multiply the size of the result.
-fn bounded<'a>(values: impl Iterator<Item = Option<&'a [u8]>>) -> Result<Vec<Option<&'a [u8]>>> {
+fn bounded<'a>(values: impl Iterator<Item = Option<&'a [u8]>>, bytes_max: usize) -> Result<Vec<Option<&'a [u8]>>> {
     let mut collected = Vec::new();
     let mut bytes = 0;
     for value in values {
         bytes += VALUE_OVERHEAD + value.unwrap_or_default().len();
-        if bytes > BULK_BYTES_MAX {
-            return Err(Error::new("LIMIT a result of SORT exceeds 512 MiB"));
+        if bytes > bytes_max {
+            return Err(format!("LIMIT a result of SORT exceeds {} MiB", bytes_max >> 20).into());
         }
         collected.push(value);
     }

@@ -49,6 +49,10 @@ impl EntryMeta {
         }
     }
 
+    pub(super) fn is_in_tick_of(self, now_ms: u64) -> bool {
+        self.tick() == now_ms / TICK_MS % TICKS
+    }
+
     /// Returns the time since the end of the tick of the last access, so it is never too high. `None` if there was
     /// none.
     pub(super) fn idle_ms(self, now_ms: u64) -> Option<u64> {

@@ -49,6 +49,11 @@ impl Keyspace {
         self.accounting.deadlines.wall_offset_ms
     }
 
+    /// Whether an import keeps keys or fields from expiring.
+    pub(crate) fn has_shifted_deadlines(&self, now_ms: u64) -> bool {
+        self.accounting.deadlines.has_shifted(now_ms) || self.accounting.field_deadlines.has_shifted(now_ms)
+    }
+
     /// Converts a deadline, or `now_ms`, to Unix milliseconds.
     pub(crate) fn wall_time_ms(&self, time: u64) -> u64 {
         self.accounting.deadlines.wall_time_ms(time)

@@ -5,6 +5,7 @@
 
 use std::mem;
 
+use super::entry_meta::TICK_MS;
 use super::eviction::Order;
 use super::{Entry, Keyspace};
 use crate::model::databases::DATABASES;
@@ -14,7 +15,8 @@ use crate::model::table::{Item, Place};
 /// A count of accesses. As in Redis, its meaning depends on the policy, and takes a while to adjust to a new one.
 ///
 /// Under an LFU policy it is Redis' logarithmic counter (Morris, "Counting Large Numbers of Events in Small Registers",
-/// 1978). Otherwise it counts a few recent accesses, which orders the keys whose last access is in the same tick.
+/// 1978). Otherwise it orders the keys whose last access is in the same tick: the high seven bits say when in the tick
+/// that was, and the low bit whether there was an earlier access.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage(u8);
 
@@ -46,15 +48,12 @@ impl Usage {
         self.0
     }
 
-    /// Makes the recent accesses so far count less.
-    pub(super) fn age(&mut self) {
-        self.0 = self.0.min(RECENT_MAX).saturating_sub(1);
+    pub(super) const fn is_reused(self) -> bool {
+        self.0 & 1 == 1
     }
 
-    fn add_recent(&mut self) {
-        if self.0 < RECENT_MAX {
-            self.0 += 1;
-        }
+    fn at(now_ms: u64, is_reused: bool) -> Self {
+        Self(((now_ms % TICK_MS * STEPS_PER_TICK / TICK_MS) as u8) << 1 | u8::from(is_reused))
     }
 
     fn add_logarithmic(&mut self, random: u64) {
@@ -119,7 +118,7 @@ impl Keyspace {
     /// Returns an entry's count of accesses, for `OBJECT FREQ`.
     pub(super) fn use_count(&self, entry: &Entry, now_ms: u64) -> u8 {
         let is_logarithmic = self.accounting.policy.order == Order::Frequency;
-        if is_logarithmic { entry.decayed_usage(now_ms).count() } else { entry.usage.count() }
+        if is_logarithmic { entry.decayed_usage(now_ms).count() } else { 1 + u8::from(entry.usage.is_reused()) }
     }
 
     /// Counts an access to an entry.
@@ -130,8 +129,11 @@ impl Keyspace {
         if self.accounting.policy.order == Order::Frequency {
             entry.usage = entry.decayed_usage(now_ms);
             entry.usage.add_logarithmic(tracker.next_random());
-        } else {
-            entry.usage.add_recent();
+        } else if entry.meta.idle_ticks(now_ms) != Some(0) {
+            entry.usage = Usage::at(now_ms, entry.meta.idle_ticks(now_ms).is_some());
+        } else if entry.meta.is_in_tick_of(now_ms) {
+            // An access that is reported late does not set the time back.
+            entry.usage = Usage(Usage::at(now_ms, true).0.max(entry.usage.0 | 1));
         }
         entry.meta.touch(now_ms);
         tracker.last_use_ms = tracker.last_use_ms.max(now_ms);
@@ -143,7 +145,7 @@ impl Keyspace {
     }
 }
 
-const RECENT_MAX: u8 = 3;
+const STEPS_PER_TICK: u64 = 128;
 /// Redis' default `lfu-log-factor`. The counter is full after about 300,000 accesses.
 const LOG_FACTOR: u64 = 10;
 /// The reads in one report. Further ones are left out, so the report of a very busy replica is a sample.

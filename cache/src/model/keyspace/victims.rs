@@ -54,7 +54,7 @@ impl Keyspace {
         let rank = |entry: &Entry| {
             let last_use = self.last_use(entry, now_ms, written_ms(entry.version()));
             match order {
-                Order::Recency => last_use | u64::from(entry.usage.count() > 1) << REUSED_BIT,
+                Order::Recency => last_use | u64::from(entry.usage.is_reused()) << REUSED_BIT,
                 Order::Frequency => last_use | u64::from(entry.decayed_usage(now_ms).count()) << 56,
                 // Each group then loses keys at the rate at which it gets them, as it would to a random choice among all.
                 Order::Random => last_use,
@@ -99,10 +99,6 @@ impl Keyspace {
             Order::Random => sample.sort_by_cached_key(|_| rng.next()),
             Order::Expiry => {}
         }
-        // Under LRU, the keys in the sample have had their turn, so their accesses count less from now on.
-        let must_age = |entry: &Entry| order == Order::Recency && entry.usage.count() > 0;
-        let used: Vec<_> =
-            sample.iter().filter(|(_, entry)| must_age(entry)).map(|(db, entry)| (*db, entry.hash())).collect();
 
         // Only the first quarter may be evicted.
         sample.truncate(sample.len().div_ceil(4));
@@ -121,11 +117,6 @@ impl Keyspace {
             bytes = bytes.saturating_sub(entry.bytes());
             key_bytes += entry.name().len();
             picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
-        }
-        for (db, hash) in used {
-            if let Some(place) = self.databases[db].find(hash, must_age) {
-                self.databases[db][place].usage.age();
-            }
         }
         self.accounting.victim_hand = next;
         picked
@@ -173,8 +164,8 @@ impl Keyspace {
     }
 }
 
-/// The rank of a key under LRU, lowest first. The last access is only known to the tick, so recent accesses and the
-/// last write break ties. A key that this replica has only loaded counts as the oldest.
+/// The rank of a key under LRU, lowest first. The last write breaks ties. A key that this replica has only loaded counts as
+/// the oldest.
 fn recency(entry: &Entry, now_ms: u64) -> (Reverse<u64>, u8, u64) {
     let idle_ticks = entry.meta.idle_ticks(now_ms).unwrap_or(u64::MAX);
     (Reverse(idle_ticks), entry.usage.count(), entry.version())

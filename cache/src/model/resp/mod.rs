@@ -9,6 +9,7 @@ mod reply;
 mod splices;
 mod writer;
 
+pub(crate) use parser::Discard;
 #[cfg(feature = "testing")]
 pub use parser::Request;
 pub use parser::{Parser, ProtocolError};

@@ -17,6 +17,8 @@ pub struct Parser {
     pub(crate) before_login: bool,
     /// Allows a larger argument before the login, for a token.
     pub(crate) accepts_tokens: bool,
+    /// A larger request is not buffered: see [`ProtocolError::TooLarge`].
+    pub(crate) bytes_max: Option<usize>,
     /// Everything before this offset is parsed.
     parsed: usize,
     /// The line at `parsed` does not end within this many bytes.
@@ -40,6 +42,13 @@ pub struct Request<'a> {
     many: Vec<&'a [u8]>,
 }
 
+/// What is left of a request that is dropped as it arrives: these bytes, and then these arguments.
+#[derive(Debug, Default)]
+pub(crate) struct Discard {
+    bytes: usize,
+    args: usize,
+}
+
 /// The input is not RESP. Send the text as an error reply and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -53,6 +62,9 @@ pub enum ProtocolError {
     /// The length of an argument is not between 0 and 512 MiB, or the request exceeds 4 GiB.
     #[error("ERR Protocol error: invalid bulk length")]
     BulkLength,
+    /// The request announces more than the server accepts. Unlike the other errors, it leaves the connection usable.
+    #[error("LIMIT request is too large")]
+    TooLarge,
     /// An argument is not a bulk string.
     #[error("ERR Protocol error: expected '$', got '{0}'")]
     NotBulk(char),
@@ -96,6 +108,13 @@ impl Parser {
         Ok(Some(request))
     }
 
+    /// Gives up on the request after [`ProtocolError::TooLarge`]. Its input begins at the request's first byte.
+    pub(crate) fn abandon(&mut self) -> Discard {
+        let discard = Discard { bytes: self.parsed, args: self.announced - self.spans.len() };
+        *self = Self::default();
+        discard
+    }
+
     pub(crate) fn held_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<Range<u32>>() + self.unquoted.capacity()
     }
@@ -119,7 +138,8 @@ impl Parser {
                 return Err(ProtocolError::BeforeLogin("bulk"));
             }
             if input.len() < end as usize + 2 {
-                return Ok(false);
+                let is_too_large = self.bytes_max.is_some_and(|bytes_max| end as usize + 2 > bytes_max);
+                return if is_too_large { Err(ProtocolError::TooLarge) } else { Ok(false) };
             }
             self.spans.push(start as u32..end);
             self.parsed = end as usize + 2;
@@ -183,6 +203,31 @@ impl Parser {
             let len = std::mem::take(&mut self.searched);
             Ok(rest.get(..len))
         }
+    }
+}
+
+impl Discard {
+    /// Returns how much of `input` belongs to the request. Call it again with what follows, until it [`Self::is_done`].
+    ///
+    /// # Errors
+    /// If the input is malformed.
+    pub(crate) fn consume(&mut self, input: &[u8]) -> Result<usize, ProtocolError> {
+        let mut consumed = 0;
+        loop {
+            let skipped = self.bytes.min(input.len() - consumed);
+            self.bytes -= skipped;
+            consumed += skipped;
+            if self.bytes > 0 || self.args == 0 {
+                return Ok(consumed);
+            }
+            let mut parser = Parser { parsed: consumed, ..Parser::default() };
+            let Some((line_len, len)) = parser.bulk_header(input)? else { return Ok(consumed) };
+            *self = Self { bytes: line_len + 2 + len + 2, args: self.args - 1 };
+        }
+    }
+
+    pub(crate) const fn is_done(&self) -> bool {
+        self.bytes == 0 && self.args == 0
     }
 }
 

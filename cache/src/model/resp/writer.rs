@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::Splices;
+use super::{BULK_BYTES_MAX, Splices};
 use crate::model::number::{Digits, with_float_text};
 
 /// The protocol version of a connection.
@@ -25,12 +25,14 @@ pub struct Writer<'a> {
     /// `None` if the replies must be complete in `buffer`.
     splices: Option<&'a mut Splices>,
     protocol: Protocol,
+    /// The size at which a command stops a reply that can be far larger than the data that it reads.
+    pub(crate) bytes_max: usize,
 }
 
 impl<'a> Writer<'a> {
     /// Creates a writer that appends to what `buffer` already has.
     pub fn new(buffer: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { buffer, splices: None, protocol }
+        Self { buffer, splices: None, protocol, bytes_max: BULK_BYTES_MAX }
     }
 
     /// Lets the writer put large strings into `splices` instead of copying them, if that is `Some`.
@@ -40,7 +42,17 @@ impl<'a> Writer<'a> {
 
     /// Returns a writer that continues this one for a while.
     pub(crate) fn reborrow(&mut self) -> Writer<'_> {
-        Writer { buffer: self.buffer, splices: self.splices.as_deref_mut(), protocol: self.protocol }
+        Writer {
+            buffer: self.buffer,
+            splices: self.splices.as_deref_mut(),
+            protocol: self.protocol,
+            bytes_max: self.bytes_max,
+        }
+    }
+
+    /// Lowers [`Self::bytes_max`].
+    pub(crate) const fn with_bytes_max(self, bytes_max: usize) -> Self {
+        Self { bytes_max, ..self }
     }
 
     /// Returns the version, for replies whose structure differs between the two.

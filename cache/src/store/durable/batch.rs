@@ -12,7 +12,7 @@ use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Freshness, Watch};
 use crate::model::number::parse_int;
 use crate::model::partition::SlotSet;
-use crate::model::resp::{Parser, Splices};
+use crate::model::resp::{BULK_BYTES_MAX, Parser, Splices};
 
 /// Commands that run atomically: a transaction, or the pipelines of one or more connections.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -67,6 +67,9 @@ pub struct Batch {
     /// Whether the commands are those of a SQL source. No invalidation shortens the life of their values.
     #[prost(bool, tag = "33")]
     pub is_from_source: bool,
+    /// The sender's limit on the replies, if it is below 512 MiB. It is logged, because it can make a write fail.
+    #[prost(uint32, optional, tag = "34")]
+    pub reply_mib_max: Option<u32>,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
@@ -94,6 +97,10 @@ impl Batch {
     /// The size above which the keyspace rejects new data, or 0 for no limit.
     pub(super) fn keyspace_bytes_max(&self) -> u64 {
         self.group_bytes_max.unwrap_or(self.bytes_max)
+    }
+
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        self.reply_mib_max.map_or(BULK_BYTES_MAX, |mib| (mib as usize) << 20)
     }
 
     /// The bytes of commands and watched keys.
@@ -171,11 +178,12 @@ impl RequestLimit {
     pub(crate) const EXCEEDED: &str = "LIMIT request is too large";
 
     pub(crate) fn check(self, bytes: usize) -> Result {
-        if bytes <= self.0 {
-            return Ok(());
-        }
+        if bytes <= self.0 { Ok(()) } else { Err(self.exceeded()) }
+    }
+
+    pub(crate) fn exceeded(self) -> Error {
         let advice = "nothing was changed; raise --cache-request-size-max";
-        Err(Error::from(format!("{}: its commands exceed {} bytes, and {advice}", Self::EXCEEDED, self.0)))
+        format!("{}: its commands exceed {} bytes, and {advice}", Self::EXCEEDED, self.0).into()
     }
 }
 

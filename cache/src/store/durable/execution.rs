@@ -32,7 +32,7 @@ use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
 use crate::model::keyspace::{FillMode, Freshness, Keyspace, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
-use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
+use crate::model::resp::{Parser, Protocol, Writer};
 
 /// A logged batch that [`Durable::resume`](super::Durable::resume) is applying.
 #[derive(Debug)]
@@ -580,7 +580,8 @@ impl BatchExecution {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
-        let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
+        let reply_bytes_max = self.batch.reply_bytes_max();
+        let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > reply_bytes_max;
         // The client's replica counts the access, and the hit or miss.
         let is_for_other_member = may_skip && !self.has_client;
         let wants_replies = self.wants_replies();
@@ -591,7 +592,8 @@ impl BatchExecution {
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
         let protocol = if self.batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let splices = self.makes_splices.then_some(&mut self.replies.splices);
-        let mut out = Writer::new(&mut self.replies.bytes, protocol).with_splices(splices);
+        let mut out =
+            Writer::new(&mut self.replies.bytes, protocol).with_splices(splices).with_bytes_max(reply_bytes_max);
 
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
@@ -602,7 +604,9 @@ impl BatchExecution {
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),
             (Ok(_), None) => out.error(Error::NO_SUCH_DB),
             _ if may_skip && !wants_replies => {}
-            _ if may_skip && has_too_many_replies => out.error("LIMIT the replies exceed 512 MiB"),
+            _ if may_skip && has_too_many_replies => {
+                out.error(format!("LIMIT the replies exceed {} MiB", reply_bytes_max >> 20))
+            }
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(command), _) if !was_admitted && !keyspace.has_marks_for(command.name, args) => {
                 out.error(Error::MARKS_FULL)
@@ -644,10 +648,14 @@ impl BatchExecution {
         }
         if !self.wants_replies() || self.batch.read_set.is_some() {
             self.replies.bytes.clear();
-        } else if ran_everywhere && start > BULK_BYTES_MAX && !self.may_end_early() {
+        } else if ran_everywhere && start > self.batch.reply_bytes_max() && !self.may_end_early() {
             // The command had to run, because the other replicas skip reads and have shorter replies.
             self.replies.bytes.truncate(start);
-            self.replies.bytes.extend(b"-LIMIT the command ran, but the replies exceed 512 MiB\r\n");
+            let error = format!(
+                "-LIMIT the command ran, but the replies exceed {} MiB\r\n",
+                self.batch.reply_bytes_max() >> 20
+            );
+            self.replies.bytes.extend(error.as_bytes());
         }
         if self.replies.end == End::Complete {
             self.replies.ends.push(self.replies.bytes.len());

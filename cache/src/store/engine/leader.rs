@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 
 use triune_member::api::CommandId;
-use triune_member::store::{Context, LeaderState};
+use triune_member::store::Context;
 use triune_storage::Epoch;
 use triune_transport::{GroupId, Nanos};
 
 use super::active_expiry::ActiveExpiry;
 use super::footprint::Ranker;
 use super::lock_queue::LockQueue;
-use super::{CacheStore, Event, Op, Request};
+use super::{CacheStore, Event, Op};
 use crate::Batch;
 use crate::store::txn::{Txn, TxnId};
 
@@ -57,11 +57,8 @@ impl Preparations {
     }
 }
 
-impl LeaderState for CacheStore {
-    type Request = Request;
-    type Response = ();
-
-    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
+impl CacheStore {
+    pub(super) fn begin_term(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
         self.active_expiry = ActiveExpiry::default();
         self.gate.begin_term();
         self.evictor.retry_at = None;
@@ -72,7 +69,7 @@ impl LeaderState for CacheStore {
         cx.emit(Event::Begin(epoch.0));
     }
 
-    fn end(&mut self, cx: &mut Context<Self>) {
+    pub(super) fn end_term(&mut self, cx: &mut Context<Self>) {
         self.retire_gate(cx);
         self.evictor.is_leader = false;
         self.preparations.by_command.clear();
@@ -80,7 +77,7 @@ impl LeaderState for CacheStore {
         self.lock_queue = LockQueue::default();
     }
 
-    fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+    pub(super) fn prepare_command(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
         // A commit of scripts must not wait for locks, because the gate holds the entries that would release them.
         if op.loan().is_some() {
             return self.pass_gate(cx, command, op);
@@ -89,7 +86,7 @@ impl LeaderState for CacheStore {
         self.evaluate(cx, command, op)
     }
 
-    fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId) {
+    pub(super) fn conclude_command(&mut self, cx: &mut Context<Self>, command: CommandId) {
         self.lock_queue.concluded(cx.now, command);
         self.gate.concluded(command);
         if let Some(id) = self.preparations.abandon(command) {
@@ -97,7 +94,7 @@ impl LeaderState for CacheStore {
         }
     }
 
-    fn next_tick(&self) -> Option<Nanos> {
+    pub(super) fn next_leader_timer(&self) -> Option<Nanos> {
         let eviction = || self.evictor.next_tick(&self.durable, self.eviction_threshold());
         let housekeeping = || [eviction(), self.active_expiry.next_tick(&self.durable)];
         // Eviction and expiry need the keyspace, so they wait while the gate is closed.
@@ -105,7 +102,7 @@ impl LeaderState for CacheStore {
         [own, self.lock_queue.next_tick()].into_iter().flatten().min()
     }
 
-    fn tick(&mut self, cx: &mut Context<Self>) {
+    pub(super) fn run_leader_timers(&mut self, cx: &mut Context<Self>) {
         for (command, op) in self.lock_queue.advance(cx.now, self.durable.locked_keys()) {
             if let Some(op) = self.evaluate(cx, command, op) {
                 cx.prepared(command, op);
@@ -127,9 +124,7 @@ impl LeaderState for CacheStore {
             cx.propose(op);
         }
     }
-}
 
-impl CacheStore {
     /// Takes a transaction back from the service, together with the keyspace that its scripts have borrowed.
     pub(super) fn on_evaluated(&mut self, cx: &mut Context<Self>, id: TxnId, txn: Txn) {
         cx.emit(Event::Proposed(id));

@@ -132,6 +132,8 @@ pub enum Event {
 pub struct Report {
     /// The votes whose keys are still locked. A transaction has one in each of its groups, except group 0.
     pub prepared: u64,
+    /// Whether an import from Redis has not cut over, so that its keys do not expire.
+    pub has_open_import: bool,
     /// The votes since bootstrap.
     pub votes: u64,
     /// The keys in this member's replicas.
@@ -170,14 +172,5 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self { turn_budget: Budget::UNLIMITED, policy: Policy::default(), maxmemory: 0, taken_bytes_max: 256 << 20 }
-    }
-}
-
-/// The cache sends no leader requests through the member.
-pub(crate) type Request = ();
-
-impl From<()> for CacheReply {
-    fn from((): ()) -> Self {
-        Self::Done
     }
 }

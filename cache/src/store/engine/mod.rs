@@ -52,17 +52,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::ClusterVersion;
-use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
+use triune_member::api::{AuthError, CommandId, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::limits::footprint::{Footprint, FootprintLimit};
 use triune_member::placement::Stripe;
 use triune_member::store::{
-    Admission, BackupGuard, Branch, Capabilities, Context, Deferrable, Diagnostics, Engine, Failure, FlushOutcome,
-    FlushPriority, Groups, LocalWork, MultiGroup, Notice, Origin, Outcome, Permissions, Persistence, Preconditions,
-    Properties, Resources, Resumable, Setup, StateError, Step, Ticket,
+    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin,
+    Outcome, Properties, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
@@ -82,7 +81,6 @@ use job::{Applied, Job, JobResult, OffloadedKeyspace, Work};
 use leader::Preparations;
 use lock_queue::LockQueue;
 use long_read::LongRead;
-use messages::Request;
 pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report};
 pub use op::{Finish, Op};
 pub use participant::{CurrentMaxMemory, Forwarder};
@@ -184,17 +182,6 @@ impl Engine for CacheStore {
         is_leased: true,
         ..Properties::new(&[TABLE, prepared::TABLE])
     };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
-        .with_admission()
-        .with_permissions()
-        .with_preconditions()
-        .with_resumable()
-        .with_local_work()
-        .with_persistence()
-        .with_resources()
-        .with_diagnostics()
-        .with_multi_group()
-        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
         let view = rows.view()?;
@@ -350,25 +337,19 @@ impl Engine for CacheStore {
     fn digest(&self) -> u64 {
         self.durable.digest() ^ self.prepared.digest()
     }
-}
 
-impl Admission for CacheStore {
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
         // A successor needs this query in a handover, which does not depend on the corrupt data.
         if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
     }
-}
 
-impl Permissions for CacheStore {
     /// The Redis API checks permissions itself. Only a transaction across stores names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         txn.denied_key(rules_of(account))
             .map_or(Ok(()), |key| Err(RequestError::denied("run this on the cache key", key)))
     }
-}
 
-impl Preconditions for CacheStore {
     fn before_entry(&mut self) {
         self.durable.reclaim();
     }
@@ -384,9 +365,7 @@ impl Preconditions for CacheStore {
         }
         Ok(())
     }
-}
 
-impl Resumable for CacheStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         self.budget = self.turn_budget;
         let step = self.advance(cx)?;
@@ -404,9 +383,7 @@ impl Resumable for CacheStore {
     fn awaits_input(&self) -> bool {
         self.has_job
     }
-}
 
-impl LocalWork for CacheStore {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.reads.retain(|(ticket, _)| !tickets.contains(ticket));
         self.background.cancel(tickets);
@@ -504,9 +481,7 @@ impl LocalWork for CacheStore {
         }
         [self.evictor.next_report(&self.durable), self.prepared.next_expiry()].into_iter().flatten().min()
     }
-}
 
-impl Persistence for CacheStore {
     fn unload(&mut self) {
         self.durable.unload();
         drop(self.rows.take());
@@ -528,9 +503,7 @@ impl Persistence for CacheStore {
     fn is_removing_rows(&self) -> bool {
         self.background.is_removing_rows()
     }
-}
 
-impl Resources for CacheStore {
     fn set_limits(&mut self, limits: &LimitValues) {
         self.work_max = limits.get(limits::WORK);
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
@@ -556,9 +529,7 @@ impl Resources for CacheStore {
     fn footprint_limit(&self) -> Option<FootprintLimit> {
         Some(self.maxmemory)
     }
-}
 
-impl Diagnostics for CacheStore {
     fn check_invariants(&self) {
         self.durable.keyspace().check_invariants();
         self.prepared.check_invariants(self.durable.locked_keys());
@@ -572,6 +543,7 @@ impl Diagnostics for CacheStore {
         }
         let report: &mut Report = status.reports.entry();
         self.prepared.report(report);
+        report.has_open_import |= self.durable.keyspace().has_shifted_deadlines(self.durable.clock_ms());
         report.keys += self.size().keys;
         report.used_bytes += stats.used_bytes;
         let policy = if self.has_keyspace() { self.durable.policy() } else { self.evictor.policy };
@@ -594,9 +566,7 @@ impl Diagnostics for CacheStore {
             status.usage.record("cache.maxmemory", pinned_bytes, maxmemory);
         }
     }
-}
 
-impl MultiGroup for CacheStore {
     /// The groups of the goal, so that their replicas can move before they have keys.
     fn stripe(&self) -> Stripe {
         self.durable.ownership().goal.spans().iter().map(|span| span.group()).collect()
@@ -613,6 +583,30 @@ impl MultiGroup for CacheStore {
             _ => None,
         };
         Some(BackupGuard::Layout { query: Query::Ownership, version })
+    }
+
+    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
+        self.begin_term(cx, epoch);
+    }
+
+    fn end(&mut self, cx: &mut Context<Self>) {
+        self.end_term(cx);
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.next_leader_timer()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        self.run_leader_timers(cx);
+    }
+
+    fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
+        self.prepare_command(cx, command, op)
+    }
+
+    fn conclude(&mut self, cx: &mut Context<Self>, command: CommandId) {
+        self.conclude_command(cx, command);
     }
 }
 

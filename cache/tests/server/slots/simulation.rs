@@ -529,7 +529,9 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::AcquireLoan(_) | DurableRequest::Catalog { .. } => {
             unreachable!("only a round asks for this")
         }
-        DurableRequest::CatchUp | DurableRequest::ReleaseLoan(_) => DurableResult::Step(StepResult::Done),
+        DurableRequest::CatchUp | DurableRequest::Confirm | DurableRequest::ReleaseLoan(_) => {
+            DurableResult::Step(StepResult::Done)
+        }
     }
 }
 

@@ -18,6 +18,9 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- if and .Values.monitoring.enabled (hasKey .Values.users "prometheus") }}
 {{- fail "monitoring.enabled adds the user prometheus; remove it from users" }}
 {{- end }}
+{{- if and .Values.oidc.issuer .Values.oidc.rolesClaim (not .Values.oidc.rolePrefix) }}
+{{- fail "oidc.rolesClaim needs oidc.rolePrefix, such as triune-" }}
+{{- end }}
 {{- if and (or .Values.oidc.inCluster .Values.oidc.caSecret .Values.oidc.rolesClaim) (not .Values.oidc.issuer) }}
 {{- fail "single sign-on needs oidc.issuer" }}
 {{- end }}

@@ -31,9 +31,10 @@ pub(crate) use response::translate_response;
 #[derive(Clone)]
 pub(crate) struct Exchange {
     method: &'static schema::Method,
-    /// JSON in memory counts towards the same bound as gRPC messages.
+    /// JSON in memory counts towards the same bounds as gRPC messages.
     buffers: Buffers,
     owner: Owner,
+    reader: triune_member::Reader,
 }
 
 /// Runs the conversion of `len` bytes, on another thread if it would delay the member.

@@ -17,6 +17,7 @@ use super::splitter::Splitter;
 use super::{Exchange, from_json, offload, response};
 use crate::api::buffers::Charge;
 use crate::api::framing::Incoming;
+use crate::api::response_memory::{self, WantsJson};
 use crate::api::{Router, status};
 
 pub(crate) fn is_gateway_path(path: &str) -> bool {
@@ -33,7 +34,9 @@ pub(crate) fn translate_request(
     head.uri = Uri::from_static(method.path);
     head.headers = metadata(&head.headers);
     let owner = client(&head.extensions).map(|client| client.remote);
-    let exchange = Exchange { method, buffers: router.0.buffers.clone(), owner };
+    let reader = response_memory::reader(router.0.member_client.responses(), &head.extensions);
+    let exchange = Exchange { method, buffers: router.0.buffers.clone(), owner, reader };
+    head.extensions.insert(WantsJson);
     head.extensions.insert(exchange.clone());
     Ok((exchange, Request::from_parts(head, body)))
 }

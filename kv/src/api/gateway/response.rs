@@ -16,6 +16,7 @@ use tonic::{Code, Status, Streaming};
 use super::{Exchange, offload, to_json};
 use crate::api::framing::Undecoded;
 use crate::api::mismatch;
+use crate::api::response_memory::{hold, hold_message, take_reservation};
 
 /// Waits for the first message or error, which decides the HTTP status.
 pub(crate) async fn translate_response(exchange: Exchange, response: Response<Body>) -> Response<Body> {
@@ -35,15 +36,17 @@ pub(super) fn failure(status: &Status) -> Response<Body> {
 }
 
 /// Converts the messages of `response`. An error before the first message is returned, and a later one ends the body.
-async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body::Body, Status> {
+async fn body(exchange: Exchange, mut response: Response<Body>) -> Result<axum::body::Body, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }
+    let reservation = take_reservation(&mut response);
     let mut messages = Streaming::new_response(Undecoded, response.into_body(), StatusCode::OK, None, Some(usize::MAX));
     let Some(first) = next_json(&exchange, &mut messages).await? else { return Ok(axum::body::Body::empty()) };
     if !exchange.method.streams_responses {
         messages.trailers().await?;
-        return Ok(first.into());
+        return hold(&exchange.reader, reservation, Body::new(axum::body::Body::from(first)))
+            .map(axum::body::Body::new);
     }
     let rest = stream::unfold(Some((exchange, messages)), |mut open| async move {
         let (exchange, messages) = open.as_mut()?;
@@ -58,18 +61,14 @@ async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body
 async fn next_json(exchange: &Exchange, messages: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
     let Some(wire) = messages.message().await? else { return Ok(None) };
     let method = exchange.method;
-    let charge = exchange.buffers.charge_response(exchange.owner, wire.len() / 3 * 4)?;
     let (before, after) = if method.streams_responses { (r#"{"result":"#, "}\n") } else { ("", "") };
     let converted = offload(wire.len(), move || {
         let mut json = before.to_owned();
         to_json::convert(method.response, &wire, &mut json).ok()?;
-        let json = Bytes::from(json + after);
-        Some(match charge {
-            Some(charge) => charge.attach(json),
-            None => json,
-        })
+        Some(Bytes::from(json + after))
     });
-    converted.await?.ok_or_else(mismatch).map(Some)
+    let json = converted.await?.ok_or_else(mismatch)?;
+    if method.streams_responses { hold_message(&exchange.reader, json).map(Some) } else { Ok(Some(json)) }
 }
 
 fn error_line(status: &Status) -> String {

@@ -38,7 +38,12 @@ fn a_request_from_a_web_page_is_forbidden() {
 
 fn keep_alive() -> Exchange {
     let method = Method::find("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
-    Exchange { method, buffers: super::Buffers::new(&Default::default()), owner: None }
+    Exchange {
+        method,
+        buffers: super::Buffers::new(&Default::default()),
+        owner: None,
+        reader: MemberClient::default().responses().reader("etcd", None),
+    }
 }
 
 #[tokio::test]
@@ -74,15 +79,19 @@ async fn a_response_is_charged_once() {
     let member_client = Arc::new(MemberClient::default());
     member_client.connect(Box::new(LargeRange(Arc::downgrade(&member_client))));
     let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
-    // Leave room for exactly one message.
-    let mut held: Vec<_> = std::iter::from_fn(|| etcd.buffers.charge(None, 16 << 20)).collect();
-    held.pop();
 
     let request = Request::post("/v3/kv/range").body(Body::new(axum::body::Body::from("{}"))).unwrap();
     let (exchange, request) = translate_request(&etcd.routes(), request).unwrap();
     let response = translate_response(exchange, etcd.routes().call(request).await.unwrap()).await;
     assert_eq!(response.status(), 200);
-    assert!(etcd.buffers.charge(None, 1).is_none());
+    let reserved_bytes = || {
+        let mut usage = triune_member::limits::Usage::default();
+        etcd.member_client.gauges().report(&mut usage);
+        usage.iter().find(|(name, _)| *name == "node.response_bytes_max").unwrap().1.used
+    };
+    assert_eq!(Some(reserved_bytes()), hyper::body::Body::size_hint(response.body()).exact());
+    drop(response);
+    assert_eq!(reserved_bytes(), 0);
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use triune_listener::http::{HANDSHAKE_TIMEOUT, WithClient};
 use triune_listener::{Acceptor, Client, ConnectionSlot};
 use triune_member::users::Accounts;
-use triune_member::{ClientStream, DisconnectSignal};
+use triune_member::{ClientStream, DisconnectSignal, ResponsePool};
 
 use super::authority::AuthorityRewriter;
 use super::connection;
@@ -32,17 +32,25 @@ const FIRST_BYTES: usize = 24 + 9;
 /// The size of a read while the rewriter is active.
 const CHUNK_BYTES: usize = 4 << 10;
 
+/// What bounds the memory of each connection.
+#[derive(Clone)]
+pub(super) struct ConnectionLimits {
+    pub(super) header_bytes_max: u32,
+    pub(super) responses: ResponsePool,
+}
+
 /// Serves gRPC and HTTP/1 endpoints. After `stop`, returns when the last request has completed.
 pub(super) async fn serve_grpc(
     acceptor: Acceptor,
     routes: Measured<Routes>,
     accounts: watch::Receiver<Arc<Accounts>>,
-    header_bytes_max: u32,
+    limits: ConnectionLimits,
     mut stop: watch::Receiver<bool>,
 ) {
     let closing = stop.clone();
     let serve = move |stream, client: Client| {
         let slot = client.slot.clone();
+        let reader = limits.responses.reader(super::PROTOCOL.name, Some(client.remote));
         async move {
             let end = async {
                 tokio::select! {
@@ -59,7 +67,7 @@ pub(super) async fn serve_grpc(
             let serving = connection::serve(
                 ClientSocket::new(stream),
                 WithClient(routes, Arc::new(client)),
-                header_bytes_max,
+                limits.header_bytes_max,
                 end,
             );
             tokio::select! {
@@ -67,6 +75,7 @@ pub(super) async fn serve_grpc(
                 // call and keep the connection.
                 () = DisconnectSignal::current().cancelling_in_band().scope(serving) => {}
                 () = abort => {}
+                () = reader.stalled() => {}
             }
         }
     };

@@ -44,8 +44,10 @@ pub async fn listen(
 /// that it spawns.
 fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &EtcdApi, pages: axum::Router) {
     let routes = Measured::new(pages::with_grpc(etcd, pages), Arc::clone(&etcd.metrics));
+    let acceptor = acceptor.with_probes(health::routes(Arc::clone(&etcd.member_client)));
     let header_bytes_max = listeners.logins().login_bytes_max() as u32;
-    host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), header_bytes_max, host.closing()));
+    let limits = listen::ConnectionLimits { header_bytes_max, responses: etcd.member_client.responses().clone() };
+    host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), limits, host.closing()));
 }
 
 pub(super) const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);

@@ -46,6 +46,8 @@ pub(crate) enum RangeStep {
     Chunk(Vec<KeyValue>),
     /// The last pairs, with the count of the whole range.
     Done(RangeResult),
+    /// The response needs at least this many bytes, which exceeds [`RangeScan::limit_bytes`]. The scan has ended.
+    TooLarge(u64),
 }
 
 /// Pairs that are read and not returned yet.
@@ -106,10 +108,22 @@ impl RangeScan {
         Ok(self.advance(store, budget)?)
     }
 
-    /// Limits the bytes of rows that are read before their chunk is due. More is faster. Default 16 MiB.
-    /// The first chunk reads ahead by at most its own size.
-    pub(crate) const fn set_read_ahead(&mut self, bytes: usize) {
-        self.read_ahead_bytes = bytes;
+    /// Limits the size of the whole response. The rows that are read ahead then take about an eighth of that.
+    pub(crate) fn limit_bytes(&mut self, bytes_max: u64) {
+        self.selection.bytes_max = bytes_max;
+        self.read_ahead_bytes = usize::try_from(bytes_max / 8).unwrap_or(usize::MAX).max(READ_AHEAD_BYTES_MIN);
+    }
+
+    /// Lifts the limit on the response, for a caller that keeps only one chunk at a time. Rows are read before their chunk is
+    /// due, up to `read_ahead_bytes`. More is faster. The first chunk reads ahead by at most its own size.
+    pub(crate) const fn stream(&mut self, read_ahead_bytes: usize) {
+        self.selection.bytes_max = u64::MAX;
+        self.read_ahead_bytes = read_ahead_bytes;
+    }
+
+    /// The size of the response so far, as [`Self::limit_bytes`] counts it.
+    pub(super) const fn needed_bytes(&self) -> u64 {
+        self.selection.needed_bytes
     }
 
     /// The caller has checked that the revision can be read.
@@ -127,6 +141,9 @@ impl RangeScan {
 
     pub(super) fn advance(&mut self, store: &Store, budget: &mut Budget) -> Result<RangeStep, StoreError> {
         loop {
+            if self.selection.has_overflowed() {
+                return Ok(RangeStep::TooLarge(self.needed_bytes()));
+            }
             if self.selection.is_done() && self.batch.is_empty() {
                 let count = self.selection.count();
                 let more = self.selection.has_more();
@@ -193,5 +210,6 @@ impl Chunk {
 /// The pairs that a scan reads one by one before it begins to batch.
 const DIRECT_PAIRS: usize = 2;
 const READ_AHEAD_BYTES: usize = 16 << 20;
+const READ_AHEAD_BYTES_MIN: usize = 256 << 10;
 /// The approximate encoded size of a pair's integers and tags.
 const PAIR_BYTES: usize = 32;

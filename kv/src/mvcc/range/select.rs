@@ -9,6 +9,7 @@ use std::mem::take;
 
 use triune_storage::StoreError;
 
+use super::PAIR_BYTES;
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::cursor::{Found, KeyCursor};
 use crate::mvcc::index::Point;
@@ -28,6 +29,10 @@ pub(super) struct Selection {
     matched: i64,
     /// The best `limit` matches so far, when the response is not in key order. Ties keep key order.
     sorted: BTreeMap<(Rank, i64), Point>,
+    /// The memory that the response needs for the matches so far.
+    pub(super) needed_bytes: u64,
+    /// Once `needed_bytes` exceeds this, no more versions are emitted, and the rest is only measured.
+    pub(super) bytes_max: u64,
 }
 
 /// A match's position in the response. All matches of one scan use the same variant.
@@ -45,7 +50,7 @@ impl Selection {
         if op.limit <= 0 {
             op.limit = i64::MAX;
         }
-        Self { cursor, op, count: 0, matched: 0, sorted: BTreeMap::new() }
+        Self { cursor, op, count: 0, matched: 0, sorted: BTreeMap::new(), needed_bytes: 0, bytes_max: u64::MAX }
     }
 
     pub(super) const fn revision(&self) -> Revision {
@@ -54,6 +59,11 @@ impl Selection {
 
     pub(super) fn is_done(&self) -> bool {
         self.cursor.is_done() && self.sorted.is_empty()
+    }
+
+    /// Whether the response is too large, and its size is known as well as it can be without building it.
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.needed_bytes > self.bytes_max && (self.cursor.is_done() || self.has_more() || !is_in_key_order(&self.op))
     }
 
     pub(super) const fn count(&self) -> i64 {
@@ -71,8 +81,8 @@ impl Selection {
         budget: &mut Budget,
         mut emit: impl FnMut(Point, &mut Budget) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
-        let Self { cursor, op, count, matched, sorted } = self;
-        let in_key_order = op.sort_target() == SortTarget::Key && op.sort_order() != SortOrder::Descend;
+        let Self { cursor, op, count, matched, sorted, needed_bytes, bytes_max } = self;
+        let in_key_order = is_in_key_order(op);
         // With a sort target but no order and no filter, etcd sorts only the first `limit + 1` keys.
         let stops_at_limit = in_key_order || (op.sort_order() == SortOrder::None && !has_filter(op));
 
@@ -86,18 +96,27 @@ impl Selection {
             *matched += 1;
             if in_key_order {
                 // Past the limit nothing is emitted, but the walk continues: `count` covers the whole range.
-                return if *matched > op.limit { Ok(true) } else { emit(found.point, budget) };
+                if *matched > op.limit {
+                    return Ok(*needed_bytes <= *bytes_max);
+                }
+                *needed_bytes +=
+                    PAIR_BYTES as u64 + if op.keys_only { found.key_bytes as u64 } else { found.point.bytes() };
+                return if *needed_bytes > *bytes_max { Ok(true) } else { emit(found.point, budget) };
             }
             budget.spend(cost::TREE);
             sorted.insert((rank(op, found, *matched, &mut reader, budget)?, *matched), found.point);
-            if *matched > op.limit {
-                sorted.pop_last();
+            *needed_bytes += SORTED_PAIR_BYTES + found.point.bytes();
+            if *matched > op.limit
+                && let Some((_, worst)) = sorted.pop_last()
+            {
+                *needed_bytes -= SORTED_PAIR_BYTES + worst.bytes();
             }
-            Ok(true)
+            Ok(*needed_bytes <= *bytes_max)
         })?;
 
         // A sorted response can begin only when every key has been seen.
         while cursor.is_done()
+            && *needed_bytes <= *bytes_max
             && !budget.is_spent()
             && let Some((_, point)) = sorted.pop_first()
         {
@@ -107,6 +126,10 @@ impl Selection {
         }
         Ok(())
     }
+}
+
+fn is_in_key_order(op: &RangeOp) -> bool {
+    op.sort_target() == SortTarget::Key && op.sort_order() != SortOrder::Descend
 }
 
 fn has_filter(op: &RangeOp) -> bool {
@@ -146,3 +169,6 @@ fn rank(
     };
     Ok(Rank::Number(if descending { number.saturating_neg() } else { number }))
 }
+
+/// What a pair costs in addition to its bytes, if it waits to be sorted.
+const SORTED_PAIR_BYTES: u64 = 128;

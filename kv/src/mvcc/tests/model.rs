@@ -125,6 +125,7 @@ impl SlowRead {
     fn step(&mut self, store: &Store, units: usize, seed: u64, seen: &mut Seen) -> bool {
         match self.scan.step(store, &mut Budget::new(units)) {
             Ok(RangeStep::Paused) => {}
+            Ok(RangeStep::TooLarge(_)) => unreachable!("the scan has no limit"),
             Ok(RangeStep::Chunk(kvs)) => self.kvs.extend(kvs),
             Ok(RangeStep::Done(mut result)) => {
                 result.kvs.splice(..0, self.kvs.drain(..));
@@ -256,7 +257,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
                 && rng.chance(30)
             {
                 let mut scan = store.range_begin(range, *rng.pick(&[1, 100, usize::MAX])).unwrap();
-                scan.set_read_ahead(*rng.pick(&[0, 200, usize::MAX]));
+                scan.stream(*rng.pick(&[0, 200, usize::MAX]));
                 let pin = rng.chance(50).then(|| store.pin());
                 slow_reads.push(SlowRead { scan, pin, kvs: Vec::new(), expected, crashes_before: seen.crashes });
             }

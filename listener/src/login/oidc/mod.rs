@@ -53,7 +53,8 @@ pub struct OidcSettings {
     pub subject_claim: String,
     /// The claim that names roles, in the same form. With `None`, only a subject's entry among the users gives roles.
     pub roles_claim: Option<String>,
-    /// Only the values of `roles_claim` that begin with this text count, and the rest of each is the role.
+    /// Only the values of `roles_claim` that begin with this text count, and the rest of each is the role. If it is empty,
+    /// they never name the roles `monitor` and `auditor`.
     pub role_prefix: String,
     /// Whether a subject can have the role `root`.
     pub allows_root: bool,
@@ -159,7 +160,7 @@ impl Issuer {
         Ok(principal)
     }
 
-    /// Runs `verify`, which calls [`Self::verify`]. While it finds no key, it runs again after each load, up to the
+    /// Runs `verify`, which calls [`Self::verify`]. While no key fits, it runs again after each load, up to the
     /// first one that begins after this call. [`Self::follow`] limits how long that takes.
     pub(super) async fn with_current_keys<T, F>(&self, verify: impl Fn() -> F) -> Result<T, TokenError>
     where
@@ -171,7 +172,8 @@ impl Issuer {
             // An earlier load may bring the key, but it may also have run just before the key was published.
             let current = loads.borrow_and_update().filter(|load| load.began >= called);
             match (verify().await, current) {
-                (Err(TokenError::UnknownKey), None) => {
+                // An issuer may give a new key the ID of an old one.
+                (Err(TokenError::UnknownKey | TokenError::Signature | TokenError::Algorithm), None) => {
                     self.needs_keys.notify_one();
                     let _sender_lives = loads.changed().await.is_ok();
                 }

@@ -13,6 +13,7 @@ use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde_json::Value;
 use triune_member::api::TokenError;
+use triune_member::users::BUILT_IN_ROLES;
 use triune_member::users::SUBJECT_PREFIX;
 
 use super::OidcSettings;
@@ -288,7 +289,10 @@ fn roles(claims: &Value, settings: &OidcSettings) -> Vec<String> {
     };
     let roles = values.into_iter().filter_map(|value| value.strip_prefix(&settings.role_prefix));
     // A role such as `rights:anna` or `User:anna` holds the permissions of one user.
-    roles.filter(|role| !role.contains(':')).map(str::to_owned).collect()
+    let roles = roles.filter(|role| !role.contains(':'));
+    // The issuer may have groups with these names for other purposes. `root` has a setting of its own.
+    let may_be_accident = |role: &&str| settings.role_prefix.is_empty() && BUILT_IN_ROLES.contains(role);
+    roles.filter(|role| !may_be_accident(role)).map(str::to_owned).collect()
 }
 
 fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {

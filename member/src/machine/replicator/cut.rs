@@ -140,9 +140,9 @@ impl Replicator {
         self.cut_if_all_hold(turn);
     }
 
-    /// Only the leader of group 0 makes cuts, one at a time, and only once it knows the time.
+    /// Only the leader of group 0 makes cuts, one at a time.
     fn check_can_cut(&self) -> Result<(), RequestError> {
-        if !self.leads(FIRST_GROUP) || self.clocks.get().is_none() {
+        if !self.leads(FIRST_GROUP) {
             return Err(RequestError::NotLeader);
         }
         if self.cuts.attempt.is_some() {
@@ -179,10 +179,10 @@ impl Replicator {
             return;
         }
         let own_ends = self.ends_of_logs(turn);
-        let (Some(attempt), Some(clock)) = (&mut self.cuts.attempt, self.clocks.get()) else { return };
+        let Some(time) = self.clocks.time(turn.now) else { return self.end_cut(turn, Err(RequestError::NotLeader)) };
+        let Some(attempt) = &mut self.cuts.attempt else { return };
         attempt.ends.extend(own_ends.iter().map(|point| (GroupId(point.group), *point)));
         attempt.ends.retain(|group, _| groups.binary_search(group).is_ok());
-        let time = clock.at(turn.now);
 
         // The coordinator may have been deposed since the attempt began (invariant 4).
         if attempt.ends.get(&FIRST_GROUP).is_none_or(|end| end.leader != self.node.0) {

@@ -43,7 +43,7 @@ use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, Health, MemoryLevel, Output, ReplicaProgress};
 use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
-use crate::machine::queues::{STALL_MIN, ToState, Turn};
+use crate::machine::queues::{STALL_MIN, ToClock, ToState, Turn};
 
 /// The replicator's view of the latency of all members.
 #[derive(Debug)]
@@ -474,6 +474,7 @@ impl Replicator {
         self.review_suspicion(now, &voters);
         self.expire_statuses(turn);
         self.review_digests(turn);
+        self.step_clocks(turn, ToClock::Review);
         self.broadcast_status(turn);
         self.publish_stuck(turn);
         self.publish_slow(turn);
@@ -752,7 +753,7 @@ fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: He
 }
 
 /// The time between two samples, and between two reports.
-const TICK: Nanos = Nanos::from_millis(250);
+pub(super) const TICK: Nanos = Nanos::from_millis(250);
 /// A healthy disk writes a large entry at least this fast.
 const WRITE_BYTES_PER_S_MIN: u64 = 16 << 20;
 /// A sample makes up one part in this many of the average.

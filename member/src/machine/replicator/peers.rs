@@ -7,7 +7,7 @@
 //! | stand-ins, blocked groups | `space.rs` |
 //! | spare disk space and memory | the planner |
 //! | footprints and their limit | `footprints.rs` |
-//! | clocks | `clock.rs` |
+//! | clocks | `clock/` |
 //! | digests | `digests.rs` |
 //! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
 //!
@@ -138,7 +138,6 @@ impl Replicator {
     }
 
     pub(super) fn on_peer_status(&mut self, turn: &mut Turn<'_>, from: NodeId, status: PeerStatus) {
-        let clocks = status.clocks();
         let PeerStatus { health, availability, spare_bytes, replicas, stand_in_disks, blocked_groups, .. } = status;
         let is_same = |last: &Received| last.availability == availability && last.blocked_groups == blocked_groups;
         if !self.peers.received.get(&from).is_some_and(is_same) {
@@ -169,7 +168,7 @@ impl Replicator {
         self.on_peer_digests(turn, from, &status.digests);
         self.publish_availability(turn);
         self.on_health_report(turn, from, health);
-        self.step_clocks(turn, ToClock::Report(from, clocks));
+        self.step_clocks(turn, ToClock::Report(from, status.clocks));
     }
 
     /// Tells the host which peers are out of service, have diverged or have a lower priority, if that has changed.
@@ -249,16 +248,21 @@ impl Replicator {
         turn.send(peer, FIRST_GROUP, &Forward::Status(self.status_for(turn.now, peer)));
     }
 
+    /// Responds to a peer that has asked for the time.
+    pub(super) fn reply_with_status(&self, turn: &mut Turn<'_>, peer: NodeId) {
+        let mut status = self.status_for(turn.now, peer);
+        // Otherwise two members without the time would never stop.
+        status.clocks.wants_reply = false;
+        turn.send(peer, FIRST_GROUP, &Forward::Status(status));
+    }
+
     /// This member's status, without its replicas and their digests.
     fn status_for(&self, now: Nanos, peer: NodeId) -> PeerStatus {
-        let clocks = self.clocks.report(now);
         PeerStatus {
             health: self.health.report_for(now, peer),
             availability: self.availability_of(self.node),
             spare_bytes: self.space.spare_bytes(),
-            wall_ms: clocks.wall_ms,
-            log_ms: clocks.time.map(|time| time.log_ms),
-            wall_offset_ms: clocks.time.map_or(0, |time| time.wall_offset_ms),
+            clocks: self.clocks.report_for(now, peer),
             replicas: Vec::new(),
             digests: Vec::new(),
             stand_in_disks: self.peers.stand_ins_for(peer),

@@ -87,11 +87,12 @@ impl Replicator {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         // A prepared command is valid only in the term of its preparation. Any other needs only the current leadership.
         let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
-        let time = match self.clocks.get() {
-            Some(clock) if leads => clock.at(turn.now),
-            // The stores need no `Dropped` here. A command is prepared only once the clock runs, and the clock never
-            // stops. So a prepared command gets here only after its term, whose end drops all preparations.
-            _ => return self.reject(group, from, id, Rejection::NotLeader),
+        let Some(time) = self.clocks.time(turn.now).filter(|_| leads) else {
+            // A store may hold locks for a prepared command. The end of a term releases them by itself.
+            if leads && prepared_in.is_some() {
+                turn.push_group(group, ToGroup::Dropped(id));
+            }
+            return self.reject(group, from, id, Rejection::NotLeader);
         };
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });

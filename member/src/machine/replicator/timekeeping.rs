@@ -1,9 +1,7 @@
-//! Connects the cluster's clocks (`clock.rs`) to the peers, the logs and the APIs.
+//! Connects the cluster's clocks (`clock/`) to the peers, the logs and the APIs.
 //!
 //! After each input, the replicator reports changes to its host and its peers. If the wall-clock time has stepped, a
 //! leader also logs a no-op, because the stores take the time from the log.
-//!
-//! The clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -11,38 +9,43 @@ use super::Replicator;
 use super::clock::SKEW_MS_MAX;
 use crate::api::{FIRST_GROUP, Output};
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
-use crate::machine::queues::{ToClock, Turn};
+use crate::machine::queues::{ToClock, ToState, Turn};
 
 impl Replicator {
     pub(super) fn step_clocks(&mut self, turn: &mut Turn<'_>, message: ToClock) {
-        let before = self.clocks.get();
-        self.update_clocks(turn.now, message);
-        let after = self.clocks.get();
+        let now = turn.now;
+        let (before, origin_before) = (self.clocks.shown(), self.clocks.known_origin(now));
+        self.update_clocks(now, message);
+        let (after, origin_after) = (self.clocks.shown(), self.clocks.known_origin(now));
         if let Some(clock) = after
             && after != before
         {
             turn.output(Output::Clock(clock));
         }
+        // The leader's timers run on the monotonic clock, so what that has gained on the majority must not count.
+        let gained_ms = origin_before.zip(origin_after).map_or(0, |(before, after)| before - after);
+        if gained_ms >= GAIN_MS_MIN {
+            let since = now.since(Nanos::from_millis(gained_ms.cast_unsigned()));
+            turn.queues.state.push_back(ToState::Stalled { since });
+        }
 
         // The host sends the system clock once a second.
         let is_tick = matches!(message, ToClock::Wall { .. });
-        let has_started = before.is_some() != after.is_some();
-        // A new leader accepts no command while its clocks are unset, so it must not wait for the periodic reports. It
-        // sends a report without a time, and peers that know the time respond immediately (the `else` branch).
-        let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
+        let has_started = origin_before.is_none() && origin_after.is_some();
+        // A leader accepts no command while it does not know the time, so it must not wait for the periodic reports.
+        let needs_time = origin_after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
         if has_started || needs_time {
             self.broadcast_status(turn);
         } else if let ToClock::Report(from, report) = message
-            && report.time.is_none()
-            && after.is_some()
+            && report.wants_reply
         {
-            self.send_status(turn, from);
+            self.reply_with_status(turn, from);
         }
         if is_tick {
             self.log_skew();
         }
 
-        let Some(after) = after else { return };
+        let Some(after) = self.clocks.time(now) else { return };
         // Each group that this member leads logs the new offset if its log has another. That is checked each second,
         // and immediately when the clocks start or step.
         let has_stepped = |offset_ms: i64| after.wall_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
@@ -57,6 +60,7 @@ impl Replicator {
 
     fn update_clocks(&mut self, now: Nanos, message: ToClock) {
         match message {
+            ToClock::Review => {}
             ToClock::Wall { ms, at } => self.clocks.on_wall(at, ms),
             ToClock::Report(from, report) => self.clocks.on_report(now, from, report),
             ToClock::Logged { group, time, is_end } => {
@@ -64,8 +68,8 @@ impl Replicator {
                     slot.wall_offset_ms = time.wall_offset_ms;
                 }
                 self.clocks.on_stamp(time.log_ms);
-                if is_end && group == FIRST_GROUP {
-                    self.clocks.on_log_end(time);
+                if group == FIRST_GROUP {
+                    self.clocks.set_log_end(is_end.then_some(time));
                 }
             }
         }
@@ -96,5 +100,7 @@ impl Replicator {
     }
 }
 
+/// Smaller corrections of the monotonic clock are ordinary drift.
+const GAIN_MS_MIN: i64 = 10;
 /// How far the wall-clock time in an idle group's log may drift from the leader's.
 const LAG_MS_MAX: u64 = 100;

@@ -1,4 +1,4 @@
-//! Lets each store work on its replicas in all groups of this member together, through `MultiGroup::coordinate`.
+//! Lets each store work on its replicas in all groups of this member together, through `Engine::coordinate`.
 //!
 //! The queue uses this for the messages between its groups, for example. [`Coordination`] is the state machine as a
 //! store sees it then. This file also notifies the frontend when a store has used up its spare space over all groups.
@@ -56,7 +56,7 @@ impl State {
     }
 }
 
-/// The state machine during one call of `MultiGroup::coordinate`.
+/// The state machine during one call of `Engine::coordinate`.
 struct Coordination<'a, 'b> {
     state: &'a mut State,
     turn: &'a mut Turn<'b>,
@@ -110,5 +110,5 @@ impl AllGroups for Coordination<'_, '_> {
     }
 }
 
-/// The turn of the work, and the next one: `LocalWork::turn` follows the coordination, and may change a store too.
+/// The turn of the work, and the next one: `Engine::turn` follows the coordination, and may change a store too.
 pub(super) const TURNS_AFTER_WORK: u8 = 2;

@@ -77,7 +77,7 @@ pub(super) struct State {
     roster: Roster,
     /// Whether a store has reached its own size limit over all groups, as last reported to the frontend.
     spare_was_used: bool,
-    /// How many more turns end with `MultiGroup::coordinate`, unless the groups get new work.
+    /// How many more turns end with `Engine::coordinate`, unless the groups get new work.
     turns_to_coordinate: u8,
     maintenance: Maintenance,
     /// This member's `--protocol`, which must match the cluster's.

@@ -11,6 +11,7 @@
 //! Each request to the bucket runs on a thread of its own. So a bucket that hangs blocks neither the member's runtime
 //! nor its shutdown.
 
+mod continuity;
 mod coordinator;
 mod io;
 mod reachability;
@@ -34,6 +35,7 @@ use triune_storage::bucket::{self, ObjectStore};
 use triune_storage::{Disk, DiskError, OpenMode, WalReader};
 use triune_transport::{Channel, ClusterId, Nanos, ServiceId};
 
+use self::continuity::ContinuedBucket;
 pub use self::coordinator::ARCHIVE_GAP;
 use self::coordinator::Coordinator;
 pub use self::settings::ArchiveSettings;
@@ -89,7 +91,9 @@ impl Archiver {
     }
 
     /// Runs all tasks until it is dropped. It sends to `fatal` when the member must stop.
-    pub(crate) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
+    pub(crate) async fn run(mut self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
+        let bucket = Arc::new(ContinuedBucket::new(&self.settings, cluster, Arc::clone(&self.disk)));
+        self.settings.store = bucket.clone();
         let archive = self.archive(cluster);
         let member_client = Arc::clone(&self.member_client);
         let uploader =
@@ -112,6 +116,7 @@ impl Archiver {
             coordinate,
             Arc::clone(&self.relay).serve(respond),
             self.follow_reports(),
+            self.mark_location(bucket),
             self.watch_fence(&archive, &fatal),
         );
     }
@@ -135,6 +140,21 @@ impl Archiver {
                 Err(error) => tracing::debug!(%error, "cannot store the archive's recipients; retrying"),
             }
             sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Records where the archive is, once the cluster has one.
+    async fn mark_location(&self, bucket: Arc<ContinuedBucket>) {
+        while !bucket.is_marked() {
+            sleep(FIRST_REPORT_INTERVAL).await;
+            if self.status.get().is_none_or(|status| status.last_cut.is_none()) {
+                continue;
+            }
+            let marking = Arc::clone(&bucket);
+            if let Err(error) = on_thread(move || marking.mark()).await {
+                tracing::debug!(%error, "cannot record the archive's location; retrying");
+            }
+            sleep(MARK_RETRY_INTERVAL).await;
         }
     }
 
@@ -286,5 +306,6 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // The problems that `triune status` shows.
+const MARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const FENCED: &str =
     "A promotion was attempted; if it still pauses this cluster, repeat `triune promote` or run it with --abort";

@@ -13,6 +13,8 @@ use crate::recovery::archive::Codec;
 pub struct ArchiveSettings {
     /// The bucket. The cluster writes into a directory of its own.
     pub store: Arc<dyn ObjectStore>,
+    /// Identifies the bucket. A member fails to archive if the archive that it has seen at this URL is gone.
+    pub url: String,
     /// Whether a standby may take over. If so, anyone who can write to the bucket can stop the cluster.
     pub allows_standby: bool,
     /// The names of the member's SQL sources. A promotion warns if the standby lacks one.

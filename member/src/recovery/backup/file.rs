@@ -119,7 +119,7 @@ pub struct Header {
     pub cluster: ClusterId,
     /// The last entry of group 0's log that the rows include.
     pub index: u64,
-    /// The [revision](crate::store::Revisioned::revision) at `index`.
+    /// The [revision](crate::store::Engine::revision) at `index`.
     pub revision: i64,
     /// The number of data groups, at most [`DATA_GROUPS_MAX`].
     pub data_groups: u32,

@@ -16,8 +16,8 @@ use crate::ids::FIRST_DATA_GROUP;
 use crate::random::random_id;
 use crate::recovery::restore::{Destination, Origin};
 use crate::store::{
-    self, Body, Branch, Capabilities, CommandError, Context, Deferrable, Engine, Operation, Outcome, Payload,
-    Properties, Setup, StateError, Step, Ticket, Weight,
+    self, Body, Branch, CommandError, Context, Deferrable, Engine, Operation, Outcome, Payload, Properties, Setup,
+    StateError, Step, Ticket, Weight,
 };
 use crate::{ErrorKind, Handle, MemberClient, StoreList};
 
@@ -51,7 +51,6 @@ impl Engine for Register {
     type Stored = Self;
 
     const PROPERTIES: Properties = Properties::new(&[TABLE]);
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         Ok(Self(rows.view()?.get(TABLE, b"key")?.unwrap_or_default()))

@@ -1,7 +1,7 @@
 //! One store in one group, without its type.
 //!
 //! A group keeps stores of different types in one list, so it calls them through the object-safe trait [`Instance`].
-//! Each method unwraps the store's own message, calls the method of `Engine` or of an optional trait with the same name,
+//! Each method unwraps the store's own message, calls the method of `Engine` with the same name,
 //! and wraps the response again. The store's effects go into the group's [`Outbox`].
 
 use std::any::Any;
@@ -85,7 +85,7 @@ impl<E: Engine> Loaded for LoadedStore<E> {
     }
 }
 
-/// Any store. `Engine` and the optional traits document the methods.
+/// Any store. `Engine` documents the methods.
 pub(super) trait Instance: Any + fmt::Debug + Send {
     fn unload(&mut self);
     fn set_limits(&mut self, limits: &LimitValues);
@@ -134,7 +134,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
     fn end(&mut self, outbox: &mut Outbox);
     fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes>;
-    /// Calls `LeaderState::tick` if it is due.
+    /// Calls `Engine::tick` if it is due.
     fn tick(&mut self, outbox: &mut Outbox);
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op>;
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId);
@@ -142,36 +142,36 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
 
 impl<E: Engine> Instance for E {
     fn unload(&mut self) {
-        (E::CAPABILITIES.unload)(self);
+        Engine::unload(self);
     }
 
     fn set_limits(&mut self, limits: &LimitValues) {
-        (E::CAPABILITIES.set_limits)(self, limits);
+        Engine::set_limits(self, limits);
     }
 
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
-        (E::CAPABILITIES.may_apply)(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
+        Engine::may_apply(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
     }
 
     fn may_read(&self, account: &Account, query: &Query) -> bool {
-        query.get::<E>().is_some_and(|query| (E::CAPABILITIES.may_read)(self, account, query))
+        query.get::<E>().is_some_and(|query| Engine::may_read(self, account, query))
     }
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
-        let step = outbox.run(|cx| (E::CAPABILITIES.apply)(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
+        let step = outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
         Ok(wrap_wanted_reply::<E>(origin.ticket.is_some(), step))
     }
 
     fn before_entry(&mut self) {
-        (E::CAPABILITIES.before_entry)(self);
+        Engine::before_entry(self);
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
-        (E::CAPABILITIES.compares_hold)(self, origin, op.get().expect(WRONG_TYPE))
+        Engine::compares_hold(self, origin, op.get().expect(WRONG_TYPE))
     }
 
     fn check(&self, origin: &Origin, op: &Op, branch: Branch) -> Result<(), Failure> {
-        (E::CAPABILITIES.check)(self, origin, op.get().expect(WRONG_TYPE), branch)
+        Engine::check(self, origin, op.get().expect(WRONG_TYPE), branch)
     }
 
     fn execute(
@@ -192,11 +192,11 @@ impl<E: Engine> Instance for E {
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
-        outbox.run(|cx| (E::CAPABILITIES.resume)(self, cx)).map(wrap_reply::<E>)
+        outbox.run(|cx| Engine::resume(self, cx)).map(wrap_reply::<E>)
     }
 
     fn awaits_input(&self) -> bool {
-        (E::CAPABILITIES.awaits_input)(self)
+        Engine::awaits_input(self)
     }
 
     fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply> {
@@ -205,26 +205,26 @@ impl<E: Engine> Instance for E {
     }
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
-        (E::CAPABILITIES.cancel)(self, tickets);
+        Engine::cancel(self, tickets);
     }
 
     fn input(&mut self, outbox: &mut Outbox, input: Input) {
         if let Some(input) = input.take::<E>() {
-            outbox.run(|cx| (E::CAPABILITIES.input)(self, cx, input));
+            outbox.run(|cx| Engine::input(self, cx, input));
         }
     }
 
     fn notice(&mut self, outbox: &mut Outbox, notice: Notice) {
-        outbox.run(|cx| (E::CAPABILITIES.notice)(self, cx, notice));
+        outbox.run(|cx| Engine::notice(self, cx, notice));
     }
 
     fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
-        outbox.run(|cx| (E::CAPABILITIES.turn)(self, cx))
+        outbox.run(|cx| Engine::turn(self, cx))
     }
 
     fn next_deadline(&self, leads: bool) -> Option<Nanos> {
-        let turn = (E::CAPABILITIES.next_turn)(self);
-        let tick = if leads { (E::CAPABILITIES.next_tick)(self) } else { None };
+        let turn = Engine::next_turn(self);
+        let tick = if leads { Engine::next_tick(self) } else { None };
         turn.into_iter().chain(tick).min()
     }
 
@@ -233,7 +233,7 @@ impl<E: Engine> Instance for E {
     }
 
     fn rows_done(&mut self, outbox: &mut Outbox, outcome: FlushOutcome) {
-        outbox.run(|cx| (E::CAPABILITIES.rows_done)(self, cx, outcome));
+        outbox.run(|cx| Engine::rows_done(self, cx, outcome));
     }
 
     fn digest(&self) -> u64 {
@@ -241,85 +241,85 @@ impl<E: Engine> Instance for E {
     }
 
     fn check_invariants(&self) {
-        (E::CAPABILITIES.check_invariants)(self);
+        Engine::check_invariants(self);
     }
 
     fn report(&self, status: &mut Status) {
-        (E::CAPABILITIES.report)(self, status);
+        Engine::report(self, status);
     }
 
     fn revision(&self) -> i64 {
-        (E::CAPABILITIES.revision)(self)
+        Engine::revision(self)
     }
 
     fn quota_bytes(&self) -> u64 {
-        (E::CAPABILITIES.quota_bytes)(self)
+        Engine::quota_bytes(self)
     }
 
     fn footprint(&self) -> Option<Footprint> {
-        (E::CAPABILITIES.footprint)(self)
+        Engine::footprint(self)
     }
 
     fn footprint_limit(&self) -> Option<FootprintLimit> {
-        (E::CAPABILITIES.footprint_limit)(self)
+        Engine::footprint_limit(self)
     }
 
     fn stored_bytes(&self) -> u64 {
-        (E::CAPABILITIES.stored_bytes)(self)
+        Engine::stored_bytes(self)
     }
 
     fn memory_bytes(&self) -> u64 {
-        (E::CAPABILITIES.memory_bytes)(self)
+        Engine::memory_bytes(self)
     }
 
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
-        (E::CAPABILITIES.on_gossip)(self, group, gossip);
+        Engine::on_gossip(self, group, gossip);
     }
 
     fn stripe(&self) -> Stripe {
-        (E::CAPABILITIES.stripe)(self)
+        Engine::stripe(self)
     }
 
     fn can_defer_flush(&self) -> bool {
-        (E::CAPABILITIES.can_defer_flush)(self)
+        Engine::can_defer_flush(self)
     }
 
     fn unflushed_bytes(&self) -> usize {
-        (E::CAPABILITIES.unflushed_bytes)(self)
+        Engine::unflushed_bytes(self)
     }
 
     fn flush_overhead(&self) -> Option<usize> {
-        (E::CAPABILITIES.flush_overhead)(self)
+        Engine::flush_overhead(self)
     }
 
     fn is_removing_rows(&self) -> bool {
-        (E::CAPABILITIES.is_removing_rows)(self)
+        Engine::is_removing_rows(self)
     }
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch) {
-        outbox.run(|cx| (E::CAPABILITIES.begin)(self, cx, epoch));
+        outbox.run(|cx| Engine::begin(self, cx, epoch));
     }
 
     fn end(&mut self, outbox: &mut Outbox) {
-        outbox.run(|cx| (E::CAPABILITIES.end)(self, cx));
+        outbox.run(|cx| Engine::end(self, cx));
     }
 
     fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes> {
-        outbox.run(|cx| (E::CAPABILITIES.request)(self, cx, request))
+        outbox.run(|cx| Engine::request(self, cx, request))
     }
 
     fn tick(&mut self, outbox: &mut Outbox) {
-        if (E::CAPABILITIES.next_tick)(self).is_some_and(|due| due <= outbox.now) {
-            outbox.run(|cx| (E::CAPABILITIES.tick)(self, cx));
+        if Engine::next_tick(self).is_some_and(|due| due <= outbox.now) {
+            outbox.run(|cx| Engine::tick(self, cx));
         }
     }
 
     fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
-        outbox.run(|cx| (E::CAPABILITIES.prepare)(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
+        outbox.run(|cx| Engine::prepare(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
     }
 
     fn conclude(&mut self, outbox: &mut Outbox, id: CommandId) {
-        outbox.run(|cx| (E::CAPABILITIES.conclude)(self, cx, id));
+        outbox.run(|cx| Engine::conclude(self, cx, id));
     }
 }
 

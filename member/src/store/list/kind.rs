@@ -91,7 +91,7 @@ impl<E: Engine> Kind for Typed<E> {
         rows: &Arc<dyn OrderedStore>,
         disk: &Arc<dyn Disk>,
     ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
-        (E::CAPABILITIES.open_file)(group, rows, disk)
+        E::open_file(group, rows, disk)
     }
 
     fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError> {
@@ -99,11 +99,11 @@ impl<E: Engine> Kind for Typed<E> {
     }
 
     fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), RequestError> {
-        (E::CAPABILITIES.admit)(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
+        E::admit(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
     }
 
     fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), RequestError> {
-        (E::CAPABILITIES.admit_query)(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
+        E::admit_query(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
     }
 
     fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError> {
@@ -111,33 +111,33 @@ impl<E: Engine> Kind for Typed<E> {
     }
 
     fn decode_response(&self, response: Bytes) -> Option<Reply> {
-        (E::CAPABILITIES.decode_response)(response).map(Reply::of)
+        E::decode_response(response).map(Reply::of)
     }
 
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool {
-        (E::CAPABILITIES.is_full)(groups)
+        E::is_full(groups.filter_map(Stores::get))
     }
 
     fn coordinate(&self, groups: &mut dyn AllGroups) {
-        (E::CAPABILITIES.coordinate)(groups);
+        E::coordinate(&mut GroupsOf(groups, PhantomData));
     }
 
     fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
-        (E::CAPABILITIES.stored_revision)(rows)
+        E::stored_revision(rows)
     }
 
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)> {
-        let BackupGuard::Freeze { op, success } = (E::CAPABILITIES.backup_guard)()? else { return None };
+        let BackupGuard::Freeze { op, success } = E::backup_guard()? else { return None };
         Some((Op::from(op(id, ms)), Reply::of(success)))
     }
 
     fn layout_query(&self) -> Option<Query> {
-        let BackupGuard::Layout { query, .. } = (E::CAPABILITIES.backup_guard)()? else { return None };
+        let BackupGuard::Layout { query, .. } = E::backup_guard()? else { return None };
         Some(Query::new::<E>(query))
     }
 
     fn layout_version(&self, reply: Reply) -> Option<u64> {
-        let BackupGuard::Layout { version, .. } = (E::CAPABILITIES.backup_guard)()? else { return None };
+        let BackupGuard::Layout { version, .. } = E::backup_guard()? else { return None };
         version(reply.downcast::<E::Reply>()?)
     }
 }
@@ -161,13 +161,7 @@ pub(crate) trait AllGroups {
 }
 
 /// Gives the store `E` its typed view of [`AllGroups`].
-pub(crate) struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
-
-impl<'a, E> GroupsOf<'a, E> {
-    pub(crate) fn new(groups: &'a mut dyn AllGroups) -> Self {
-        Self(groups, PhantomData)
-    }
-}
+struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
 
 impl<E: Engine> Groups<E> for GroupsOf<'_, E> {
     fn now(&self) -> Nanos {

@@ -17,7 +17,7 @@ use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::instance::Outbox;
 pub(crate) use self::instances::Stores;
-pub(crate) use self::kind::{AllGroups, GroupsOf};
+pub(crate) use self::kind::AllGroups;
 use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::error::{RequestError, StateError};
@@ -163,7 +163,7 @@ impl StoreList {
             .unwrap_or(0)
     }
 
-    /// Lets each store validate and complete its operation. See `Admission::admit`.
+    /// Lets each store validate and complete its operation. See `Engine::admit`.
     pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), RequestError> {
         let ops = match ops {
             Ops::One(op) => std::slice::from_mut(op),
@@ -235,7 +235,7 @@ impl StoreList {
         self.kind(request.store)?.decode_response(response).ok_or(RequestError::Unknown)
     }
 
-    /// Whether a store has reached its own size limit over these groups, according to `Resources::is_full`.
+    /// Whether a store has reached its own size limit over these groups, according to `Engine::is_full`.
     pub(crate) fn is_any_full<'a>(&self, groups: &(impl Iterator<Item = &'a Stores> + Clone)) -> bool {
         self.0.iter().any(|kind| kind.is_full(&mut groups.clone()))
     }

@@ -25,10 +25,7 @@ use super::rows::{Row, Rows};
 use crate::error::{RequestError, StateError};
 use crate::ids::Ticket;
 use crate::random::mix;
-use crate::store::{
-    Branch, Capabilities, Context, Deferrable, Engine, Failure, LocalWork, Origin, Outcome, Permissions, Preconditions,
-    Properties, Reply, Setup, Step,
-};
+use crate::store::{Branch, Context, Deferrable, Engine, Failure, Origin, Outcome, Properties, Reply, Setup, Step};
 use crate::users::Account;
 use crate::value::Value;
 
@@ -91,8 +88,6 @@ impl Engine for Plain {
     type Stored = Self;
 
     const PROPERTIES: Properties = Properties { in_every_group: false, ..Properties::new(&[TABLE]) };
-    const CAPABILITIES: Capabilities<Self> =
-        Capabilities::NONE.with_permissions().with_preconditions().with_local_work();
 
     fn load(file: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
         let mut store = Self::default();
@@ -166,9 +161,7 @@ impl Engine for Plain {
     fn digest(&self) -> u64 {
         self.rows_digest ^ self.revision
     }
-}
 
-impl Permissions for Plain {
     /// The caller's member has asked the application. If it has not, its replica had authentication off, or the user as
     /// `root`. That has changed since, so the next attempt asks.
     fn may_apply(&self, _: &Account, op: &PlainOp) -> Result<(), RequestError> {
@@ -178,9 +171,7 @@ impl Permissions for Plain {
     fn may_read(&self, account: &Account, query: &PlainQuery) -> bool {
         query.is_allowed(account)
     }
-}
 
-impl Preconditions for Plain {
     fn check(&self, _: &Origin, op: &PlainOp, branch: Branch) -> Result<(), Failure> {
         let mut claims = self.claims.borrow_mut();
         if branch.is_success() && !self.is_current(op) {
@@ -193,9 +184,7 @@ impl Preconditions for Plain {
         }
         Ok(())
     }
-}
 
-impl LocalWork for Plain {
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.claims.get_mut().cancel(tickets);
     }

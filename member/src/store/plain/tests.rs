@@ -10,9 +10,7 @@ use crate::format::command::{Body, CommandError};
 use crate::format::snapshot::ROW_BYTES_MAX;
 use crate::ids::{CommandId, RequestId, Ticket};
 use crate::random::Rng;
-use crate::store::{
-    Context, Effect, Engine as _, Failure, LocalWork as _, Operation, Origin, Preconditions as _, conformance,
-};
+use crate::store::{Context, Effect, Engine as _, Failure, Operation, Origin, conformance};
 
 /// A store whose writes are the methods of [`Rows`]. Each replies with what it has seen.
 struct Script<const N: u8 = 0>;

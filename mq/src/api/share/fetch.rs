@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt as _, select_all};
-use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
 use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
@@ -24,6 +23,7 @@ use crate::api::errors::{Kind, Rejection, code_of};
 use crate::api::list_offsets::{IsolationLevel, find_offsets};
 use crate::api::permissions::Permissions;
 use crate::api::produce::DECODERS;
+use crate::api::response_budget::ResponseBudget;
 use crate::api::session::Session;
 use crate::api::{LEADER_WAIT_MAX, embedded};
 use crate::names::retry_topic;
@@ -37,11 +37,9 @@ use crate::wire::{
 use crate::{Batch, Fetch, OffsetQuery, OffsetTarget};
 
 /// The partitions of a response, and the memory reserved for them.
-#[derive(Default)]
 struct Found<'k> {
     partitions: BTreeMap<Partition, ShareFetchedPartition>,
-    /// The response's share of the memory budget for fetched records, which all connections use.
-    reservation: Option<SemaphorePermit<'k>>,
+    budget: &'k mut ResponseBudget,
 }
 
 /// The result of one attempt to acquire records in a group.
@@ -66,25 +64,25 @@ struct Search<'a, 'k> {
 }
 
 impl ShareHandler {
-    /// Serves a ShareFetch. The caller keeps `reservation` until the response is written.
-    pub(in crate::api) async fn share_fetch<'k>(
-        &'k self,
+    /// Serves a ShareFetch. The caller keeps `budget` until the response is written.
+    pub(in crate::api) async fn share_fetch(
+        &self,
         session: &mut Session<'_>,
         request: ShareFetchRequest,
-        reservation: &mut Option<SemaphorePermit<'k>>,
+        budget: &mut ResponseBudget,
     ) -> ShareFetchResponse {
-        self.try_share_fetch(session, request, reservation).await.unwrap_or_else(|code| ShareFetchResponse {
+        self.try_share_fetch(session, request, budget).await.unwrap_or_else(|code| ShareFetchResponse {
             error_code: self.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
         })
     }
 
-    async fn try_share_fetch<'k>(
-        &'k self,
+    async fn try_share_fetch(
+        &self,
         session: &mut Session<'_>,
         mut request: ShareFetchRequest,
-        reservation: &mut Option<SemaphorePermit<'k>>,
+        budget: &mut ResponseBudget,
     ) -> Result<ShareFetchResponse, ErrorCode> {
         let permissions = &session.permissions().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         let named = partitions_of(&request.topics);
@@ -97,7 +95,7 @@ impl ShareHandler {
         let consumer = self.enter_session(name, session, &request, unusable)?;
         let topics = self.share_topics(consumer.partitions.iter().chain(&named).map(|(id, _)| *id)).await;
         // Each partition that the request names gets an entry in the response.
-        let mut found = Found::default();
+        let mut found = Found { partitions: BTreeMap::new(), budget };
         for partition in named {
             found.at(partition);
         }
@@ -147,7 +145,6 @@ impl ShareHandler {
 
         // A long poll must not deliver records that were written after its user lost access.
         let permissions = session.permissions().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
-        *reservation = found.reservation;
         for (partition, slot) in &mut found.partitions {
             if let Err(code) = topics.group_of(permissions, *partition) {
                 slot.error_code = code;
@@ -184,7 +181,7 @@ impl ShareHandler {
     }
 
     /// Tries each group until one has records, a partition fails, or `deadline` passes.
-    async fn search_records<'k>(&'k self, mut search: Search<'_, 'k>, deadline: Instant) {
+    async fn search_records(&self, mut search: Search<'_, '_>, deadline: Instant) {
         loop {
             // This future is created first, so that it sees the acknowledgements that come during the reads.
             let acknowledged = search.consumer.peers.acknowledged.notified();
@@ -222,9 +219,9 @@ impl ShareHandler {
     }
 
     /// Tries once to acquire records in `group`.
-    async fn acquire_records<'k>(
-        &'k self,
-        search: &mut Search<'_, 'k>,
+    async fn acquire_records(
+        &self,
+        search: &mut Search<'_, '_>,
         group: GroupId,
         poll: Poll,
     ) -> Result<AcquireOutcome, ErrorCode> {
@@ -320,9 +317,9 @@ impl ShareHandler {
     }
 
     /// Reads the records and locks them. Returns whether it got any.
-    async fn lock_records<'k>(
-        &'k self,
-        search: &mut Search<'_, 'k>,
+    async fn lock_records(
+        &self,
+        search: &mut Search<'_, '_>,
         group: GroupId,
         poll: &Poll,
         plan: OfferPlan,
@@ -340,10 +337,7 @@ impl ShareHandler {
         }
 
         // Once the records are locked they must be sent, so their memory is reserved first.
-        if !self
-            .response_budget
-            .reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.reservation)
-        {
+        if !search.found.budget.reserve(offers.iter().map(Offer::bytes).sum()) {
             sleep(ERROR_DELAY).await;
             return Ok(false);
         }

@@ -18,7 +18,6 @@ pub(super) use self::admin::ShareAdminHandler;
 use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
 use super::metrics::KafkaMetrics;
-use super::response_budget::ResponseBudget;
 use super::routing::Router;
 use super::{LEADER_WAIT_MAX, Shared, embedded, unexpected};
 use crate::share::{self, GroupSettings};
@@ -31,7 +30,6 @@ pub(super) struct ShareHandler {
     member_client: Arc<MemberClient>,
     router: Arc<Router>,
     metrics: Arc<KafkaMetrics>,
-    response_budget: Arc<ResponseBudget>,
     sessions: Sessions,
 }
 
@@ -41,7 +39,6 @@ impl ShareHandler {
             member_client: Arc::clone(&shared.member_client),
             router: Arc::clone(&shared.router),
             metrics: Arc::clone(&shared.metrics),
-            response_budget: Arc::clone(&shared.response_budget),
             sessions: Sessions::new(shared.member_client.gauges().max(limits::SHARE_SESSION_BYTES)),
         }
     }

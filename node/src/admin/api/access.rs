@@ -81,8 +81,10 @@ async fn identify(request: &Parts, api: &AdminApi) -> Result<Visitor, ApiError> 
 
     let visitor = Visitor::identify(&api.logins, request).await?;
     // Another site's page can point its own host name at this port (DNS rebinding), and then read the responses.
-    if visitor.may_be_rebound(request) {
-        return Err(forbidden("with authentication disabled, address the admin API as localhost or by IP address"));
+    if visitor.may_be_rebound(&api.logins, request) {
+        return Err(forbidden(
+            "with authentication disabled, address the admin API as localhost, by IP address, or by the member's advertised host",
+        ));
     }
     AuditContext::of(&request.extensions).lock().user = visitor.principal.name.clone();
     Ok(visitor)

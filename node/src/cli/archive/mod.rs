@@ -2,6 +2,7 @@
 
 pub(super) mod promote;
 
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -210,7 +211,10 @@ fn verify(source: &Source, work_dir: &Path) -> anyhow::Result<()> {
     let dir = work_dir.join(format!("triune-verify-{}", std::process::id()));
     for span in spans {
         // It must be new, because it is removed with all that it holds.
-        std::fs::create_dir(&dir).with_context(|| format!("cannot create {}; check --work-dir", dir.display()))?;
+        std::fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&dir)
+            .with_context(|| format!("cannot create {}; check --work-dir", dir.display()))?;
         let verified = verify_span(source, span, &dir);
         std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         verified?;

@@ -10,6 +10,7 @@ mod settings;
 mod skip;
 pub(super) mod topic;
 
+use crate::cli::output::print_error;
 use std::io;
 use std::process::ExitCode;
 
@@ -20,7 +21,7 @@ pub(super) fn finish(result: anyhow::Result<()>) -> ExitCode {
         // The reader of the output, such as `head`, closed the pipe. The client never returns a socket's own error.
         Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("triune: {error:#}");
+            print_error(&error);
             ExitCode::FAILURE
         }
     }

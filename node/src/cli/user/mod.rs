@@ -24,13 +24,14 @@ use triune_kv::pb::etcdserverpb::{
     AuthenticateRequest, Permission, UserAddOptions,
 };
 use triune_member::api::AuthError;
+use triune_member::users::BUILT_IN_ROLES;
 use triune_member::users::{ROOT, SUBJECT_PREFIX};
 
 use self::grants::Grants;
 use super::client::{Channel, Target, rejected};
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::permissions::{BUILT_IN_ROLES, describe, own_role};
+use crate::permissions::{describe, own_role};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {

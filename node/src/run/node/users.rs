@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use triune_listener::login::Verifiers as _;
 use triune_member::api::{AuthError, Call, Consistency, RequestError};
+use triune_member::users::BUILT_IN_ROLES;
 use triune_member::users::{Accounts, Op, Password, Permission, ROOT, Role, User};
 use triune_member::{Error, ErrorKind, calls};
 
 use super::calls::Change;
 use super::{Node, invalid};
-use crate::permissions::{BUILT_IN_ROLES, Permissions, own_role};
+use crate::permissions::{Permissions, own_role};
 
 impl Node {
     /// Creates a user or replaces its permissions. Repeating the call changes nothing.

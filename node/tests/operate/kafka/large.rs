@@ -27,7 +27,7 @@ fn await_values(client: &mut Client, topic: &str, wanted: &[Bytes]) {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
-    let flags = ["--mq-cleanup-interval=200ms", "--limit-override=kafka.fetch_responses_bytes_max=40MiB"];
+    let flags = ["--mq-cleanup-interval=200ms", "--limit-override=node.response_bytes_max=56MiB"];
     let mut cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags);
     let mut client = connect(&cluster, 0);
     client.create("small");

@@ -1,7 +1,7 @@
 //! The true time, and the checker of the clocks that the members publish.
 //!
-//! 1. Log time follows the true time, whatever is done to the system clocks. Only a start of most voters takes it from
-//!    those clocks.
+//! 1. Log time is never ahead of the true time, whatever is done to the system clocks and to one monotonic clock. Only a
+//!    start of most voters takes it from the system clocks. It falls behind only by the time that a clock was frozen.
 //! 2. One wrong system clock among three or more does not affect any member's wall-clock time.
 //! 3. In the end, every member has the wall-clock time of a majority.
 //!
@@ -14,7 +14,7 @@ use triune_member::api::Time;
 use triune_sim::Clock;
 use triune_transport::{Nanos, NodeId};
 
-use crate::member::node::Node;
+use crate::member::node::{DRIFT_PPM, Node};
 
 /// The clocks at one moment.
 pub struct Clocks<'a> {
@@ -33,6 +33,10 @@ pub struct ClockChecker {
     stepped: BTreeSet<usize>,
     /// The sum of all steps.
     steps_ms: u64,
+    /// The member whose monotonic clock jumps.
+    jumper: Option<usize>,
+    /// The sum of all freezes of monotonic clocks.
+    frozen_ms: u64,
     /// The error that the last start of most voters may have left.
     excused_ms: u64,
     /// A wrong clock may have decided the wall-clock time.
@@ -67,12 +71,25 @@ impl ClockChecker {
         self.was_misled |= self.stepped.len() > 1;
     }
 
+    /// Whether the member's monotonic clock may jump: it must remain a minority.
+    pub fn try_jump(&mut self, nodes: &[Node], member: usize) -> bool {
+        let mut views = nodes.iter().filter_map(|node| node.member.as_ref()?.view());
+        views.all(|view| view.config.voters.len() >= 2) && *self.jumper.get_or_insert(member) == member
+    }
+
+    pub const fn froze(&mut self, span: Nanos) {
+        self.frozen_ms += span.as_millis();
+    }
+
     /// Checks a member's clocks. `is_first` if it has just learned the cluster's time.
     pub fn observe(&mut self, now: Nanos, nodes: &[Node], member: usize, is_first: bool) -> Result<(), String> {
         let node = &nodes[member];
         let (Some(time), Some(view)) = (node.time(now), node.member.as_ref().and_then(|it| it.view())) else {
             return Ok(());
         };
+        if node.frozen_at.is_some() {
+            return Ok(());
+        }
         let voters = &view.config.voters;
         let knows = |other: &&Node| other.id != node.id && voters.contains(&other.id) && other.time(now).is_some();
         let may_be_cold = is_first && nodes.iter().filter(knows).count() <= voters.len() / 2;
@@ -85,10 +102,11 @@ impl ClockChecker {
         let [log_ms, wall_time_ms] =
             [time.log_ms, time.wall_time_ms()].map(|ms| ms.cast_signed() - true_ms(now).cast_signed());
         self.error = ClockError(self.error.0.min(log_ms), self.error.1.max(log_ms));
-        if log_ms.unsigned_abs() > DELAY_MS_MAX + self.excused_ms {
+        let error_ms_max = ERROR_MS_MAX + now.as_millis() * DRIFT_PPM as u64 / 1_000_000 + self.excused_ms;
+        if log_ms.unsigned_abs() > error_ms_max + if log_ms < 0 { self.frozen_ms } else { 0 } {
             return Err(format!("the log time of {} is off by {log_ms} ms", node.name));
         }
-        if wall_time_ms.unsigned_abs() > DELAY_MS_MAX && !self.was_misled {
+        if wall_time_ms.unsigned_abs() > error_ms_max + self.frozen_ms && !self.was_misled {
             return Err(format!("one wrong clock has moved the wall-clock time of {} by {wall_time_ms} ms", node.name));
         }
         Ok(())
@@ -113,6 +131,6 @@ fn true_ms(now: Nanos) -> u64 {
 
 /// Covers rounding, and the drift between two observations.
 const MARGIN_MS: i64 = 10;
-/// A member that starts may take the time from a report that a fault has delayed. Steps are up to an hour.
-const DELAY_MS_MAX: u64 = 120_000;
+/// A report counts for this long, and a clock that is set by it can be off by as much.
+const ERROR_MS_MAX: u64 = 3_000;
 const SKEW_MS_MAX: i64 = 1_600;

@@ -28,6 +28,8 @@ pub enum Mutant {
     NoStamps,
     /// The archive cuts all logs at one log time
     CutByLogTime,
+    /// A member adopts the latest log time that any peer reports
+    FastestClockWins,
 }
 
 impl Mutant {
@@ -45,7 +47,9 @@ impl Mutant {
     /// The same workload without the bug.
     pub const fn sound_workload(self) -> Workload {
         match self {
-            Self::DecisionForgottenEarly | Self::HalfCommit | Self::NoReceipts => Workload::Slots,
+            Self::DecisionForgottenEarly | Self::HalfCommit | Self::NoReceipts | Self::FastestClockWins => {
+                Workload::Slots
+            }
             Self::BackupWithoutFreeze => Workload::Backup,
             _ => Workload::Normal,
         }
@@ -55,7 +59,7 @@ impl Mutant {
     pub const fn seeds_max(self) -> u64 {
         match self {
             Self::HintEndsLease | Self::LeaseOutlastsPromise | Self::HalfCommit | Self::NoReceipts => 40,
-            Self::NoStamps => 200,
+            Self::NoStamps | Self::FastestClockWins => 200,
             Self::ReplicaIdReused | Self::EraseBeforeDurable | Self::BackupWithoutFreeze | Self::CutByLogTime => 400,
             Self::DecisionForgottenEarly => 2_000,
         }
@@ -85,6 +89,7 @@ impl Mutant {
             Self::EraseBeforeDurable => Some(Mutant::EraseBeforeDurable),
             Self::DecisionForgottenEarly => Some(Mutant::DecisionForgottenEarly),
             Self::HalfCommit => Some(Mutant::HalfCommit),
+            Self::FastestClockWins => Some(Mutant::FastestClockWins),
             _ => None,
         }
     }

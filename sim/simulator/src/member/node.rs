@@ -69,6 +69,10 @@ pub struct Node {
     pub voting_known: bool,
     pub name: String,
     pub clock: Clock,
+    /// False in a run in which a monotonic clock jumps and freezes. No read may use a lease then.
+    pub trusts_clocks: bool,
+    /// What the monotonic clock shows while it is paused together with the node.
+    pub frozen_at: Option<Nanos>,
     /// As the running member has published it.
     pub cluster_clock: Option<ClusterClock>,
     pub disk: SimDisk,
@@ -140,6 +144,8 @@ impl Node {
             voting_known: false,
             name,
             clock: Clock::new(skew, 0),
+            trusts_clocks: true,
+            frozen_at: None,
             cluster_clock: None,
             disk: SimDisk::new(&rng.fork("disk").fork(&id.to_string())),
             files: Files::default(),
@@ -216,6 +222,7 @@ impl Node {
         replica.drift_ppm = DRIFT_PPM as u32;
         // The read mode and vote delay vary between members and between starts.
         replica.read = match boot % 6 {
+            _ if !self.trusts_clocks => ReadMode::ReadIndex,
             0 => ReadMode::ReadIndex,
             1 | 2 => ReadMode::Lease,
             _ => ReadMode::LeaseOnRequest,
@@ -333,6 +340,7 @@ impl Node {
             _ => {}
         }
         self.paused = false;
+        self.frozen_at = None;
         self.held.clear();
         self.writes.clear();
         self.syncing.clear();
@@ -391,11 +399,11 @@ impl Node {
     }
 
     pub fn time(&self, now: Nanos) -> Option<Time> {
-        self.cluster_clock.map(|clock| clock.at(self.local(now)))
+        self.cluster_clock.and_then(|clock| clock.at(self.local(now)))
     }
 
     pub fn local(&self, now: Nanos) -> Nanos {
-        self.clock.now_at(now)
+        self.frozen_at.unwrap_or_else(|| self.clock.now_at(now))
     }
 
     /// Runs the store's next job and returns its result for the member. A flush and a snapshot need disk space.

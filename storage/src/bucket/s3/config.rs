@@ -24,7 +24,7 @@ impl AccessKey {
 
     /// Reads the files again. If they have no key, as while an agent rewrites them, the current one stays.
     pub(super) fn reload(&self) {
-        if let Some(credential) = credential_in(&read()) {
+        if let Some(credential) = read().ok().and_then(|settings| credential_in(&settings)) {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = credential;
         }
     }
@@ -41,8 +41,12 @@ impl CredentialProvider for AccessKey {
 
 /// Reads the profile in AWS's two files, which `object_store` does not read, and then the environment. Later values
 /// take precedence.
-pub(super) fn read() -> Vec<(Key, String)> {
-    let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".into());
+///
+/// # Errors
+/// If the profile cannot be used. The machine's role would otherwise act in its place.
+pub(super) fn read() -> Result<Vec<(Key, String)>, String> {
+    let chosen = env::var("AWS_PROFILE").ok().filter(|name| !name.is_empty());
+    let profile = chosen.as_deref().unwrap_or("default");
     let files = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
     let paths =
         files.map(|(name, path)| env::var_os(name).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(path))));
@@ -51,7 +55,26 @@ pub(super) fn read() -> Vec<(Key, String)> {
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let variables =
         variables.filter(|(name, _)| name.starts_with("AWS_")).map(|(name, value)| (name.to_lowercase(), value));
-    merge(texts.iter().flat_map(|text| profile_in(text, &profile)), variables)
+    let of_files = Vec::from_iter(texts.iter().flat_map(|text| profile_in(text, profile)));
+    if chosen.is_some() && of_files.is_empty() {
+        return Err(format!("AWS_PROFILE is {profile}, but no readable AWS file has settings for that profile"));
+    }
+    // A key in the environment replaces the profile's way to get one.
+    let has_key = env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| !key.is_empty());
+    if let Some(name) = unsupported_login(&of_files).filter(|_| !has_key) {
+        return Err(format!(
+            "the AWS profile {profile} uses {name}, which is not supported; set the variables that \
+             `aws configure export-credentials --format env` prints"
+        ));
+    }
+    Ok(merge(of_files.into_iter(), variables))
+}
+
+/// Returns the setting by which a profile gets its credentials, if that is not implemented here.
+fn unsupported_login(profile: &[(String, String)]) -> Option<&'static str> {
+    let has = |wanted: &&str| profile.iter().any(|(name, _)| name == wanted);
+    let role = Some("role_arn").filter(|name| has(name) && !has(&"web_identity_token_file"));
+    role.or_else(|| ["credential_process", "sso_session", "sso_start_url", "login_session"].into_iter().find(has))
 }
 
 /// Merges the settings of the files and of the variables, and drops those that are unknown or empty.

@@ -115,6 +115,7 @@ async fn attempt(pool: Client, request: HttpRequest, progress: Progress) -> Resu
     let request = request.map(|_| observed_body(upload, progress.clone()));
     let request = Request::try_from(request)
         .map_err(|error| HttpError::new(HttpErrorKind::InvalidRequest, error.without_url()))?;
+    let is_listing = request.url().query_pairs().any(|(name, _)| name == "list-type");
     let mut incoming = pool.execute(request).await.map_err(retriable)?;
     progress.record();
 
@@ -124,10 +125,21 @@ async fn attempt(pool: Client, request: HttpRequest, progress: Progress) -> Resu
         progress.record();
         download.extend_from_slice(&chunk);
     }
+    if is_listing && ends_early(&String::from_utf8_lossy(&download)) {
+        let cause = io::Error::other("the server truncated a listing, and gave no continuation token");
+        return Err(HttpError::new(HttpErrorKind::Unknown, cause));
+    }
     let mut response = HttpResponse::new(HttpResponseBody::from(download));
     *response.status_mut() = incoming.status();
     *response.headers_mut() = std::mem::take(incoming.headers_mut());
     Ok(response)
+}
+
+/// Whether a listing lacks keys and cannot be continued. `object_store` looks only at the token, and would take it for
+/// complete. A key cannot imitate these elements, because XML escapes its `<`.
+fn ends_early(listing: &str) -> bool {
+    let text_of = |tag: &str| Some(listing.split_once(tag)?.1.split('<').next()?.trim());
+    text_of("<IsTruncated>") == Some("true") && text_of("<NextContinuationToken>").is_none_or(str::is_empty)
 }
 
 /// Returns a body that records progress whenever the connection takes a chunk.

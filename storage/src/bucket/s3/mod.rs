@@ -39,7 +39,7 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 impl S3 {
     /// Creates the client without making a request. The error says what is wrong with the configuration.
     pub(super) fn new(url: &S3Url, setting: &'static str) -> Result<Self, String> {
-        let settings = config::read();
+        let settings = config::read()?;
         let access_key = AccessKey::new(&settings).map(Arc::new);
         let mut builder = AmazonS3Builder::new().with_allow_http(true).with_http_connector(http::Connector);
         for (key, value) in settings {

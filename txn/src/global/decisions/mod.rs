@@ -30,9 +30,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, RequestError};
 use triune_member::store::{
-    BackupGuard, Body, Capabilities, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState,
-    LocalWork, MultiGroup, Notice, Operation, Origin, Outcome, Payload, Permissions, Preconditions, Properties, Rng,
-    Setup, StateError, Step, Ticket, Weight,
+    BackupGuard, Body, CommandError, Context, Deferrable, Engine, Failure, Groups, Notice, Operation, Origin, Outcome,
+    Payload, Properties, Rng, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
 use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, Table};
@@ -175,12 +174,6 @@ impl<V: Voter> Engine for Decisions<V> {
 
     const PROPERTIES: Properties =
         Properties { in_every_group: false, can_be_added: true, ..Properties::new(&[TABLE]) };
-    const CAPABILITIES: Capabilities<Self> = Capabilities::NONE
-        .with_permissions()
-        .with_preconditions()
-        .with_local_work()
-        .with_multi_group()
-        .with_leader_state();
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
         let mut log = DecisionLog::default();
@@ -230,17 +223,13 @@ impl<V: Voter> Engine for Decisions<V> {
     fn digest(&self) -> u64 {
         self.log.digest ^ self.log.header.clock_ms ^ self.log.header.paused_until_ms.rotate_left(32)
     }
-}
 
-impl<V: Voter> Permissions for Decisions<V> {
     /// `Decide` shares an entry with the user's own operations, so it must pass. The member builds it, from votes for
     /// which the user had the permissions. Only `root` and the member itself may send the other operations.
     fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), RequestError> {
         if matches!(op, DecisionOp::Decide(_)) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
-}
 
-impl<V: Voter> Preconditions for Decisions<V> {
     fn compares_hold(&self, _: &Origin, op: &DecisionOp) -> Result<bool, Failure> {
         Ok(match op {
             DecisionOp::Decide(decide) => decide.compares_hold,
@@ -252,9 +241,7 @@ impl<V: Voter> Preconditions for Decisions<V> {
         let DecisionOp::Decide(decide) = op else { return Ok(()) };
         Ok(self.log.check(decide, branch, origin.stamp_ms)?)
     }
-}
 
-impl<V: Voter> LocalWork for Decisions<V> {
     fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
         if notice == Notice::ReadOnly {
             self.is_read_only = true;
@@ -264,9 +251,7 @@ impl<V: Voter> LocalWork for Decisions<V> {
     fn next_turn(&self) -> Option<Nanos> {
         self.recovery.next_scan
     }
-}
 
-impl<V: Voter> MultiGroup for Decisions<V> {
     /// No transaction is decided or forgotten during the pause. So each one that group 0 has decided is prepared or
     /// finished in every view, and no other has committed in any. After a restore, recovery finishes them.
     fn backup_guard() -> Option<BackupGuard<Self>> {
@@ -276,11 +261,6 @@ impl<V: Voter> MultiGroup for Decisions<V> {
     fn coordinate(groups: &mut impl Groups<Self>) {
         recovery::run(groups);
     }
-}
-
-impl<V: Voter> LeaderState for Decisions<V> {
-    type Request = ();
-    type Response = bool;
 
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
         // A backup contains the pause in which it was taken. It would never expire, and reads across groups would fail.

@@ -1,7 +1,7 @@
 //! The termination protocol: finishes the transactions whose coordinator has died, and forgets the finished ones.
 //!
 //! A voting group keeps the keys of a prepared transaction locked until it learns the outcome. The member calls `run`
-//! through `MultiGroup::coordinate`.
+//! through `Engine::coordinate`.
 //!
 //! Every member has a replica of group 0, so a voting group's leader reads the decisions locally. It does that a few
 //! times a second:

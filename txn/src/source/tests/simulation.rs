@@ -6,9 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_member::api::{CommandId, RequestId};
-use triune_member::store::{
-    Context, Engine as _, LocalWork as _, Notice, Origin, Preconditions as _, Rewound, Step, Ticket,
-};
+use triune_member::store::{Context, Engine as _, Notice, Origin, Rewound, Step, Ticket};
 use triune_sim::{Counters, Rng};
 use triune_storage::Index;
 use triune_transport::Nanos;

@@ -20,7 +20,6 @@ use crate::messages::{FIRST_GROUP, Mode, Reply};
 use crate::model::command::SlotQuery;
 use crate::model::error::Error;
 use crate::model::hash::Rng;
-use crate::model::resp::BULK_BYTES_MAX;
 use crate::{Batch, Command, encode_request};
 
 impl Clients {
@@ -82,8 +81,9 @@ impl Clients {
         let replies = self.call_each(conn, Route::Log, requests.keys().copied(), |clients, conn| {
             // Each group applies this limit only to its own reply.
             let gathered_bytes: usize = conn.pending.gathered.replies.iter().map(|(.., reply)| reply.bytes.len()).sum();
-            if gathered_bytes > BULK_BYTES_MAX {
-                return Err(Error::REPLY_TOO_LARGE.into());
+            let bytes_max = clients.router.settings.capacities.reply_bytes;
+            if gathered_bytes > bytes_max {
+                return Err(Error::reply_too_large(bytes_max).into());
             }
             let args = requests.get(&conn.pending.group).expect("only these groups are called");
             let mut commands = Vec::new();

@@ -16,7 +16,7 @@ use crate::model::families::args::{int, keyword};
 use crate::model::families::common::limit_repeats;
 use crate::model::families::{Args, Context};
 use crate::model::number::parse_int;
-use crate::model::resp::{BULK_BYTES_MAX, Protocol, Writer};
+use crate::model::resp::{Protocol, Writer};
 use crate::model::value::{Delivery, Edit, Id, Stream, short_name};
 
 /// `[GROUP group consumer] [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
@@ -63,7 +63,7 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let now_ms = cx.db.now_ms;
     for (key, &start) in read.keys.iter().zip(&starts) {
         // The remaining streams keep their entries for the next read.
-        if out.buffer.len() > BULK_BYTES_MAX {
+        if out.buffer.len() > cx.out.bytes_max {
             break;
         }
         let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };

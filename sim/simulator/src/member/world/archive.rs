@@ -130,6 +130,7 @@ impl Archiver {
     fn of(cluster: ClusterId, bucket: Arc<MemObjects>, rng: Rng) -> Self {
         let settings = ArchiveSettings {
             store: bucket.clone(),
+            url: String::new(),
             allows_standby: true,
             sources: Vec::new(),
             retention: RETENTION,

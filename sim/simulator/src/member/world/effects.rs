@@ -246,6 +246,7 @@ impl Simulation {
                 }
                 let leased = |node: &Node| {
                     node.member.is_some()
+                        && node.trusts_clocks
                         && node
                             .leases
                             .get(&group)
@@ -270,7 +271,8 @@ impl Simulation {
                 _ = self.nodes[n].leases.insert(group, until.map(|until| (epoch, until)))
             }
             Output::Clock(clock) => {
-                let is_first = self.nodes[n].cluster_clock.replace(clock).is_none();
+                let is_first = self.nodes[n].time(self.now).is_none();
+                self.nodes[n].cluster_clock = Some(clock);
                 self.clocks.observe(self.now, &self.nodes, n, is_first)?;
             }
             Output::Replicas { .. }

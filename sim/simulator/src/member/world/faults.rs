@@ -244,6 +244,10 @@ impl Simulation {
                 self.counters.hit("pause");
                 let n = find(self, id);
                 self.nodes[n].paused = self.nodes[n].member.is_some();
+                if self.nodes[n].paused && !self.nodes[n].trusts_clocks {
+                    self.counters.hit("monotonic freeze");
+                    self.nodes[n].frozen_at = Some(self.nodes[n].local(self.now));
+                }
             }
             Fault::Resume(id) => {
                 let n = find(self, id);
@@ -291,6 +295,11 @@ impl Simulation {
                 self.nodes[n].clock.set_drift(now, ppm.signum() * DRIFT_PPM);
                 self.plan_timer(n);
             }
+            Fault::JumpWall(id, ms) if ms % 3 != 0 && !self.nodes[0].trusts_clocks => {
+                // Steps around the length of a stall are the hardest to notice.
+                let ms = if ms > 0 { ms.unsigned_abs() } else { ms.unsigned_abs() % 1_000 };
+                self.jump_monotonic_clock(find(self, id), Nanos::from_millis(ms))?;
+            }
             Fault::JumpWall(id, ms) => {
                 let (one, is_for_all) = (find(self, id), ms % 3 == 0);
                 self.counters.hit(if is_for_all { "wall jump of all" } else { "wall jump" });
@@ -302,6 +311,17 @@ impl Simulation {
             other => return Err(format!("this simulation does not know {other:?}")),
         }
         self.deliveries(out);
+        Ok(())
+    }
+
+    fn jump_monotonic_clock(&mut self, n: usize, span: Nanos) -> Result<(), String> {
+        if self.nodes[n].frozen_at.is_none() && self.clocks.try_jump(&self.nodes, n) {
+            self.counters.hit("monotonic jump");
+            let local = self.nodes[n].local(self.now).after(span);
+            self.nodes[n].clock.set(self.now, local);
+            self.plan_timer(n);
+            self.clocks.observe(self.now, &self.nodes, n, false)?;
+        }
         Ok(())
     }
 
@@ -341,6 +361,11 @@ impl Simulation {
     }
 
     pub(super) fn resume(&mut self, n: usize) -> Result<(), String> {
+        if let Some(local) = self.nodes[n].frozen_at.take() {
+            self.clocks.froze(self.nodes[n].local(self.now).since(local));
+            self.nodes[n].clock.set(self.now, local);
+            self.clocks.observe(self.now, &self.nodes, n, false)?;
+        }
         if std::mem::take(&mut self.nodes[n].paused) {
             for input in std::mem::take(&mut self.nodes[n].held) {
                 self.input(n, input)?;

@@ -94,7 +94,7 @@ use crate::member::spanning::SpanningClients;
 use crate::member::tier::TierClients;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 46] = [
+pub const SOMETIMES: [&str; 48] = [
     "true crash hint",
     "false crash hint",
     "crash feigned under a lease",
@@ -118,6 +118,8 @@ pub const SOMETIMES: [&str; 46] = [
     "served despite a degraded member",
     "wall jump",
     "wall jump of all",
+    "monotonic jump",
+    "monotonic freeze",
     "snapshot installed",
     "snapshot skipped records",
     "snapshot kept records",
@@ -392,6 +394,7 @@ impl Simulation {
         let last_group = GroupId(FIRST_DATA_GROUP.0 + data_groups.saturating_sub(1));
         let pinned = if awaits_data { last_group } else { FIRST_GROUP };
         // Any link failure may look like a crash, so partitions and lost frames cause false hints.
+        let trusts_clocks = rng.fork("clocks").below(3) > 0;
         let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
         Self {
             plan,
@@ -404,7 +407,10 @@ impl Simulation {
             zones,
             tasks: BTreeMap::new(),
             net: Net::new(NetConfig { crash_hints, ..swarm.session_net() }, &rng),
-            nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), &mut rng)).collect(),
+            nodes: formed
+                .iter()
+                .map(|member| Node { trusts_clocks, ..Node::new(member.disk, member.name.clone(), &mut rng) })
+                .collect(),
             // A sync takes 200 µs, or up to 50 ms where slow disks are on.
             sync_mean: Nanos(200_000 + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50),
             chaos: Chaos::new(swarm, &ids, faults_from, &rng),

@@ -107,7 +107,7 @@ impl Simulation {
     /// Sets up the process of an added member after a delay.
     fn arrive(&mut self, name: String, addr: String) {
         let id = NodeId(1_000 + self.rng.below(1 << 30));
-        let mut node = Node::new(id, name, &mut self.rng);
+        let mut node = Node { trusts_clocks: self.nodes[0].trusts_clocks, ..Node::new(id, name, &mut self.rng) };
         node.archive = self.nodes[0].archive;
         (node.blank, node.late, node.added, node.addr) = (true, true, true, addr);
         self.zones.configure(self.nodes.len(), &mut node);

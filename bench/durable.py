@@ -3,7 +3,7 @@
     row        load                                                    baseline
     set        redis-benchmark -r 200000 -d 64 at the leader: 1        Redis with appendfsync always, and two replicas
                client, and 50 with pipelines of 1 and 16               that it does not wait for
-    get        the same with 50, also with --consensus-read=read-index the same
+    get        the same with 50, also with the lease of the leader     the same
     distant    1 client's GET at the leader and at a follower, with a  only TRIUNE_OLD, which it needs
                round trip of 1 ms between members
     large      50 clients GET 50 values of 1 MiB                       the same
@@ -94,8 +94,8 @@ def row_set():
 
 
 def row_get():
-    without_lease = triunes(triune_cache, "--consensus-read=read-index", variant="no lease")[0]
-    return compare([*triunes(triune_cache), without_lease, *peer(redis)], pipelines("GET"))
+    with_lease = triunes(triune_cache, "--consensus-read=cache-lease", variant="lease")[0]
+    return compare([*triunes(triune_cache, "--consensus-read=read-index"), with_lease, *peer(redis)], pipelines("GET"))
 
 
 def row_distant():

@@ -1,8 +1,9 @@
 //! Leases, elections and broken links, one rule in each test.
 
 use triune_cache::Mode;
+use triune_cache::internal::partition::StepResult;
 use triune_cache::internal::{End, Replies};
-use triune_cache::testing::server::{DurableResult, Effect, Input};
+use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST_GROUP, id};
@@ -28,6 +29,26 @@ fn a_message_and_its_reply_wait_if_the_lease_ends_while_the_command_runs() {
         cluster.grant_lease(0, Nanos::MAX);
         cluster.expect(publisher, ":1 +PONG");
         cluster.expect(subscriber, "*3 $7 message $2 ch $1 x");
+    }
+}
+
+#[test]
+fn a_lease_alone_does_not_let_a_leader_publish() {
+    let mut cluster = Cluster::new();
+    let [first, second, subscriber] = [0, 0, 1].map(|member| cluster.connect(member));
+    cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
+    cluster.holds_confirmations = true;
+    cluster.check(first, "PUBLISH ch x", "");
+    cluster.check(second, "PUBLISH ch y", "");
+    cluster.expect(subscriber, "");
+
+    // A read confirms only what was published before it began.
+    for (publisher, message) in [(first, "x"), (second, "y")] {
+        let Some((0, Effect::Durable(call, _, DurableRequest::Confirm))) = cluster.effects.pop() else { panic!() };
+        assert!(cluster.effects.is_empty(), "one read runs at a time");
+        cluster.step(0, Input::Durable(call, DurableResult::Step(StepResult::Done)));
+        cluster.expect(publisher, ":1");
+        cluster.expect(subscriber, &format!("*3 $7 message $2 ch $1 {message}"));
     }
 }
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use triune_cache::internal::{Splices, encode_request};
+use triune_cache::testing::RequestLimit;
 use triune_cache::testing::server::{Flow, Input, MemoryUsage, Settings};
 use triune_sim::Rng;
 use triune_transport::Nanos;
@@ -40,6 +41,27 @@ impl Cluster {
 
     pub(crate) fn fill(&mut self, conn: Conn, megabytes: u64) {
         (0..megabytes).for_each(|key| self.check(conn, &format!("SETRANGE {key} 999999 x"), ":1000000"));
+    }
+}
+
+#[test]
+fn a_request_that_announces_too_much_is_rejected_at_once_and_never_buffered() {
+    let mut request = Vec::new();
+    encode_request(&[b"MSET", b"a", &vec![b'\n'; 300_000], b"b", b"*1\r\n$4\r\nPING\r\n"], &mut request);
+    for piece_bytes in [1, 7, 4_096] {
+        let mut cluster = Cluster::with(&Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+        let conn = cluster.connect(0);
+        cluster.check(conn, "MULTI;SET c 1", "+OK +QUEUED");
+        let (head, rest) = request.split_at(40);
+        cluster.send_bytes(conn, head);
+        assert!(cluster.output(conn).starts_with("-LIMIT request is too large"));
+
+        let (value, tail) = rest.split_at(rest.len() - 100);
+        value.chunks(4_096).chain(tail.chunks(piece_bytes)).for_each(|piece| cluster.send_bytes(conn, piece));
+        cluster.expect(conn, "");
+        cluster.send(conn, "EXEC");
+        assert!(cluster.output(conn).starts_with("-EXECABORT"));
+        cluster.check(conn, "EXISTS a b c", ":0");
     }
 }
 

@@ -40,6 +40,7 @@ fn the_default_is_one_member_on_loopback() {
     assert_eq!(resolved.kv.request_bytes_max, 1_572_864);
     assert_eq!(resolved.mq.retention_ms, Some(7 * 24 * 3_600_000));
     assert_eq!(resolved.kv.txn_ops_max, 128);
+    assert_eq!(resolved.consensus.read, triune_consensus::ReadMode::ReadIndex, "no read depends on a clock");
     assert!(resolved.settings().iter().all(|it| it.origin == Origin::Default || it.key == "node.name"));
     let all = KEYS.iter().map(|key| key.path);
     let printed = resolved.settings().iter().map(|setting| setting.key);

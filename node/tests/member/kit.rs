@@ -53,6 +53,8 @@ pub(super) struct Node {
     pub(super) member: Option<Member>,
     /// The member's next deadline, as of its last turn. Polling every member at each event would double a test's time.
     deadline: Option<Nanos>,
+    /// How far its monotonic clock has jumped ahead of the test's.
+    clock_lead: Nanos,
     pub(super) disk: Disk,
     boot: u64,
     pub(super) answers: BTreeMap<RequestId, Answered>,
@@ -175,6 +177,7 @@ impl Cluster {
             name: member.name.clone(),
             member: None,
             deadline: None,
+            clock_lead: Nanos::ZERO,
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
@@ -277,6 +280,7 @@ impl Cluster {
             name: name.to_owned(),
             member: None,
             deadline: None,
+            clock_lead: Nanos::ZERO,
             disk: Disk::default(),
             boot: 0,
             answers: BTreeMap::new(),
@@ -311,6 +315,7 @@ impl Cluster {
         let (now, boot) = (self.now, self.boots);
         let node = &mut self.nodes[n];
         node.boot = boot;
+        node.clock_lead = Nanos::ZERO;
         node.disk.files.restart();
         node.disk.files.list = self.stores.clone();
         let disk = &node.disk;
@@ -395,8 +400,14 @@ impl Cluster {
         self.nodes.iter().position(|node| node.id == id)
     }
 
+    /// Steps the member's monotonic clock, as a hibernation can.
+    pub(super) fn jump_clock(&mut self, n: usize, span: Nanos) {
+        self.nodes[n].clock_lead = self.nodes[n].clock_lead.after(span);
+        self.step(n, MachineInput::Timeout);
+    }
+
     pub(super) fn step(&mut self, n: usize, input: MachineInput<Request>) {
-        let now = self.now;
+        let now = self.now.after(self.nodes[n].clock_lead);
         // A host reuses this buffer, so it does not count among the member's allocations.
         let mut out = Vec::with_capacity(8);
         let node = &mut self.nodes[n];
@@ -407,7 +418,7 @@ impl Cluster {
             member.step(now, input, &mut out);
             node.work.early_writes += u64::from(member.has_postponed_work());
             member.idle(now, &mut out);
-            node.deadline = member.next_deadline();
+            node.deadline = member.next_deadline().map(|deadline| deadline.since(node.clock_lead));
             node.work.turns += 1;
             node.work.allocations += allocations() - allocations_before;
             let bytes = allocated_bytes() - bytes_before;

@@ -12,6 +12,7 @@
 
 mod backpressure;
 mod bandwidth;
+mod clocks;
 mod coordinator;
 mod counter;
 mod degraded;

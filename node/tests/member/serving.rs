@@ -388,7 +388,7 @@ fn the_quota_raises_the_alarm_and_still_allows_deletes() {
     c.check_digests();
 }
 
-fn put_leased(key: &str, lease: i64) -> Call {
+pub(super) fn put_leased(key: &str, lease: i64) -> Call {
     Call::write(kv::Op::Put(mvcc::PutOp { key: key.to_owned().into(), lease, ..Default::default() }))
 }
 

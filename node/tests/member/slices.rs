@@ -64,6 +64,32 @@ fn watch(c: &mut Cluster, n: usize, stream: u64, create: mvcc::WatchCreate) {
 }
 
 #[test]
+fn a_read_with_a_bound_says_what_it_needs_instead_of_exceeding_it() {
+    let mut c = filled(1);
+    let descending = RangeOp { sort_order: SortOrder::Descend.into(), ..all() };
+    let twice =
+        mvcc::TxnOp { success: [all(), all()].map(|op| mvcc::Request::Range(op).into()).into(), ..<_>::default() };
+    let queries: [&dyn Fn(u64) -> kv::Query; 3] = [
+        &|bytes_max| kv::Query::RangeWithin(all(), bytes_max),
+        &|bytes_max| kv::Query::RangeWithin(descending.clone(), bytes_max),
+        &|bytes_max| kv::Query::TxnWithin(twice.clone(), bytes_max),
+    ];
+    for query in queries {
+        let mut read = |bytes_max| c.call(0, read_call(query(bytes_max), Consistency::Local)).unwrap();
+        let mut bytes_max = 1_000;
+        while let Reply::Kv(kv::KvReply::TooLarge(needed)) = read(bytes_max) {
+            assert!(needed > bytes_max);
+            bytes_max = 2 * needed;
+        }
+        assert!(bytes_max > 10 * KEYS as u64);
+        assert_eq!(read(bytes_max), read(u64::MAX));
+    }
+    let page = kv::Query::RangeWithin(RangeOp { limit: 10, ..all() }, 1_000);
+    let Ok(Reply::Kv(kv::KvReply::Range(page))) = c.call(0, read_call(page, Consistency::Local)) else { panic!() };
+    assert_eq!((page.kvs.len(), page.count), (10, KEYS as i64), "only the page counts");
+}
+
+#[test]
 fn a_put_overtakes_every_kind_of_long_read_and_does_not_change_its_response() {
     let mut c = filled(1);
     let sorted = |target: SortTarget| RangeOp {

@@ -251,6 +251,16 @@ fn a_timeout_aborts_only_the_transaction_that_it_was_started_for() {
 }
 
 #[test]
+fn a_stall_of_the_leader_does_not_count_against_a_transaction() {
+    let mut broker = Broker::new(false);
+    let a = broker.init("a");
+    broker.act("a", a, add("t", [0])).unwrap();
+    broker.timers.extend(Nanos::from_secs(3_600));
+    assert_eq!(broker.proposals_after(3_600_000 + TIMEOUT_MS - 1), []);
+    assert_eq!(broker.proposals_after(1).len(), 1);
+}
+
+#[test]
 #[ignore = "slow: .ci/run has it"]
 fn the_last_epoch_ends_with_a_new_producer_id() {
     let mut broker = Broker::new(true);

@@ -2,6 +2,7 @@
 # Build or load the image first. Then run `docker compose up --wait` here, or copy the service into your own file.
 #
 # Other services connect to triune:2379 (etcd), triune:6379 (Redis) and triune:9092 (Kafka), and the host to 127.0.0.1.
+# The console and the admin API on port 8379 accept only localhost or an IP address as the host name.
 
 services:
   triune:

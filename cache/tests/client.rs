@@ -389,8 +389,8 @@ async fn permissions_apply_as_on_a_port() {
     let cluster = start(1, Settings::default()).await;
     let root = cluster.client(0);
     numbers(&root, 0).set(1, &1).await.unwrap();
-    // Locking the ports in Redis' way does not lock the program out.
-    assert_eq!(redis(&root, "ACL SETUSER default off; ACL SETUSER reader on %R~n:* +@read").await, "+OK +OK");
+    assert_eq!(redis(&root, "ACL SETUSER default -@all; ACL SETUSER reader on %R~n:* +@read").await, "+OK +OK");
+    // The user `default` does not stand for the program.
     numbers(&root, 0).set(1, &2).await.unwrap();
     let enable = Op::Bootstrap(Box::new(Password::hash(b"secret")));
     cluster.member_client(0).execute(Call::write(enable)).await.unwrap();

@@ -123,7 +123,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
     alarms.sort();
     alarms.dedup();
-    let is_near_quota = Level { used: status.db_bytes_in_use, max: status.quota_bytes }.reaches_percent(80);
+    let is_near_quota = usage.iter().any(|(limit, level)| limit == QUOTA && level.reaches_percent(80));
     for alarm in &alarms {
         match alarm {
             // Quotas differ if the members' budgets do. This one is not the cause, or no longer.
@@ -276,7 +276,7 @@ pub(crate) fn of_start(name: &str, check: Option<&StartCheck>) -> Vec<Problem> {
         return problems.list;
     };
     if let Some(error) = &check.certificate_error {
-        let advice = format!("Do not restart the member until you have replaced them. Reason: {error}");
+        let advice = format!("Do not restart the member until they work. Reason: {error}");
         problems.no_restart(Alert::CertificateUnusable, "The TLS files cannot be used", &advice);
     }
     for UnusableFile { flag, reason } in &check.unusable {
@@ -547,7 +547,7 @@ const LOG_WAIT_MS_MAX: u64 = 2_000;
 /// A source is lagging if its oldest transaction has waited longer.
 pub(crate) const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.
-pub(crate) const QUOTA: &str = "etcd.quota";
+const QUOTA: &str = Status::QUOTA;
 
 #[cfg(test)]
 mod tests {
@@ -597,8 +597,12 @@ mod tests {
     #[test]
     fn only_a_member_with_a_small_quota_says_that_it_has_reached_it() {
         let alarms = vec![(3, AlarmKind::Quota)];
-        let alarmed = Status { has_leader: true, alarms, db_bytes_in_use: 4 << 20, ..Status::default() };
-        let with_quota = |quota_bytes| texts(&Status { quota_bytes, ..alarmed.clone() }, &Usage::default());
+        let alarmed = Status { has_leader: true, alarms, ..Status::default() };
+        let with_quota = |quota_bytes| {
+            let mut usage = Usage::default();
+            usage.record(QUOTA, 4 << 20, quota_bytes);
+            texts(&Status { quota_bytes, ..alarmed.clone() }, &usage)
+        };
         assert_eq!(with_quota(4 << 20), ["Alarm NOSPACE: the key-value store has reached its quota of 4 MiB"]);
         assert_eq!(with_quota(2 << 30), ["Alarm NOSPACE: a member has exceeded its quota"]);
     }

@@ -254,9 +254,6 @@ impl Recorder {
 
     fn problems(&self, status: Option<&Status>, groups: Option<&Groups>, start: Option<&StartCheck>) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
-        if let Some(status) = status {
-            usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes);
-        }
         self.member_client.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
         problems

@@ -21,7 +21,7 @@ use crate::direct::{self, BlockFile};
 use crate::freeing::{self, FreeQueue, FreeThread, Hold};
 use crate::headroom::Headroom;
 use crate::private::{DIR_MODE, FILE_MODE, restrict_existing};
-use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout, os};
+use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, Identity, OpenMode, layout, os};
 
 /// A data directory on the real disk, locked until this value is dropped.
 ///
@@ -77,6 +77,11 @@ fn reserve_headroom(root: &Path, file: File) -> Headroom {
 }
 
 impl FileDisk {
+    /// Reads the identity in `root` without locking or creating that. Returns `None` if it has no valid one.
+    pub fn peek_identity(root: &Path) -> Option<Identity> {
+        Identity::decode_file(&std::fs::read(root.join(layout::IDENTITY)).ok()?).ok()
+    }
+
     /// Locks `root`, and creates it if it is missing. Only the owner has access to the data, also to what exists already.
     ///
     /// # Errors

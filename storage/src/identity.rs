@@ -176,11 +176,6 @@ impl Identity {
         Self::decode_file(&bytes).map(Some)
     }
 
-    /// Reads the identity of a directory without locking or creating that. Returns `None` if it has no valid one.
-    pub fn peek(dir: &std::path::Path) -> Option<Self> {
-        Self::decode_file(&std::fs::read(dir.join(layout::IDENTITY)).ok()?).ok()
-    }
-
     /// Replaces the identity file atomically and durably.
     ///
     /// # Errors

@@ -23,6 +23,8 @@ pub const LOCK: &str = "LOCK";
 pub const DEV_MARKER: &str = "CREATED-BY-DEV";
 /// How far a standby has replayed its archive. The file stays after a promotion.
 pub const STANDBY: &str = "standby";
+/// The marker file of a directory that a restore has written.
+pub const RESTORED: &str = "restored";
 /// The file that stores the [`Identity`](crate::Identity).
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
@@ -52,13 +54,6 @@ pub const SHARED_STATE: &str = "groups/shared";
 
 /// The file with the time of the last purge of deleted data.
 pub const PURGED: &str = "groups/purged";
-
-/// Whether a member has created the file or directory with this name at the top of its data directory.
-pub(crate) fn is_own(name: &str) -> bool {
-    let names = [LOCK, DEV_MARKER, STANDBY, IDENTITY, WAL, GROUPS, MQ, "restored", "spool", "rehearsal"];
-    names.contains(&name.strip_suffix(".new").unwrap_or(name))
-        || [RETIRED, "fenced-", "archived-"].iter().any(|prefix| name.starts_with(prefix))
-}
 
 /// The store file that a snapshot of group `id` is written to.
 pub fn group_successor(id: u32) -> String {

@@ -87,6 +87,7 @@ mod lsm;
 mod mem;
 #[cfg(feature = "file")]
 mod os;
+#[cfg(feature = "file")]
 mod private;
 #[cfg(feature = "redb")]
 mod redb_store;

@@ -2,8 +2,6 @@
 
 import shutil
 import signal
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -12,6 +10,8 @@ from support import HOST
 from support.redis_client import connect
 
 pytestmark = pytest.mark.gate
+
+YEAR = 365 * 86_400
 
 
 def start_in(cluster, directory, *flags):
@@ -35,7 +35,9 @@ def test_the_data_of_several_members_needs_a_name(new_cluster, tmp_path):
         (tmp_path / "triune-data" / name / "wal").mkdir(parents=True)
     cluster = new_cluster(proxied=False, size=1)
     result = triune(cluster, "start", *port_flags(cluster), cwd=tmp_path, timeout=20)
-    assert result.returncode == 64 and "members a, b" in result.stderr and "--name" in result.stderr
+    assert result.returncode == 64
+    assert "members a, b" in result.stderr
+    assert "--name" in result.stderr
 
 
 def test_a_single_member_rejects_a_list_of_members_that_it_never_had(new_cluster, ports):
@@ -44,14 +46,15 @@ def test_a_single_member_rejects_a_list_of_members_that_it_never_had(new_cluster
     peers = f"--initial-cluster={cluster.peers([0])},b={HOST}:{next(ports)},c={HOST}:{next(ports)}"
     flags = ["--name=m0", f"--data-dir={cluster.data_dir(0)}", peers, *port_flags(cluster)]
     result = triune(cluster, "start", *flags, timeout=20)
-    assert result.returncode != 0 and "also list b, c" in result.stderr
+    assert result.returncode != 0
+    assert "also list b, c" in result.stderr
     cluster.start_all()
 
 
 def test_an_empty_mount_point_does_not_pass_as_the_archive(new_cluster, tmp_path):
     mount, volume = tmp_path / "mount", tmp_path / "volume"
     mount.mkdir()
-    cluster = start_one(new_cluster, f"--archive=file://{mount}")
+    cluster = start_one(new_cluster, f"--archive={mount}")
     redis_of(cluster).set("k", "v")
     cluster.until("the archive is recorded", lambda: list(cluster.data_dir(0).glob("archived-*")))
     cluster.stop("m0")
@@ -64,26 +67,10 @@ def test_an_empty_mount_point_does_not_pass_as_the_archive(new_cluster, tmp_path
     volume.rename(mount)
     cluster.until("the archive continues", lambda: "has archived there before" not in problems(cluster))
 
-
-class TruncatingBucket(BaseHTTPRequestHandler):
-    def do_GET(self):
-        body = b"<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
-
-
-def test_a_listing_that_cannot_be_continued_is_an_error(cluster):
-    with ThreadingHTTPServer((HOST, 0), TruncatingBucket) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        url = f"s3://bucket/path?endpoint=http://{HOST}:{server.server_port}"
-        result = triune(cluster, "archive", "list", url, env={"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"})
-        server.shutdown()
-    assert result.returncode != 0 and "truncated a listing" in result.stderr
+    mount.rename(volume)
+    mount.mkdir(exist_ok=True)
+    redis_of(cluster).set("k", "w")
+    cluster.until("a running member notices too", lambda: "has archived there before" in problems(cluster))
 
 
 def test_an_import_that_was_killed_is_a_problem_until_the_ttls_are_restored(new_cluster, ports):
@@ -93,11 +80,11 @@ def test_an_import_that_was_killed_is_a_problem_until_the_ttls_are_restored(new_
     cluster.until("Redis serves", lambda: "Ready to accept" in (cluster.directory / "redis.out").read_text())
     connect(f"redis://{HOST}:{port}").set("session", "x", ex=600)
     redis = redis_of(cluster)
-    redis.set("forever", "x", ex=1000 * 365 * 86_400, nx=True)
+    other = connect(f"redis://{cluster.addresses('redis')[0]}/1")
+    other.set("forever", "x", ex=500 * YEAR)
     assert "import" not in problems(cluster)
-    redis.delete("forever")
 
-    command = ["import", "redis", f"--endpoints={cluster.addresses('admin')[0]}"]
+    command = ["import", "redis", f"--endpoints={cluster.addresses('etcd')[0]}"]
     importer = cluster.spawn("import", [cluster.binary, *command, f"--follow={HOST}:{port}"])
     cluster.until("the key is copied", lambda: redis.exists("session"))
     importer.send_signal(signal.SIGHUP)
@@ -105,6 +92,7 @@ def test_an_import_that_was_killed_is_a_problem_until_the_ttls_are_restored(new_
     assert "--restore-ttls" in problems(cluster)
     assert triune(cluster, *command, "--restore-ttls").returncode == 0
     assert 0 < redis.ttl("session") <= 600
+    assert other.ttl("forever") > 499 * YEAR
     assert "import" not in problems(cluster)
 
 

@@ -43,14 +43,15 @@ def peak_mib(cluster):
 
 
 async def count_pairs(kv, how):
-    if how == "txn":
-        response = await kv.Txn(rpc.TxnRequest(success=[{"request_range": EVERYTHING}]))
+    if how in ("txn", "write"):
+        put = [{"request_put": {"key": b"w"}}] if how == "write" else []
+        response = await kv.Txn(rpc.TxnRequest(success=[{"request_range": EVERYTHING}, *put]))
         return len(response.responses[0].response_range.kvs)
     order = {"sort_target": "VALUE", "sort_order": "DESCEND"} if how == "sorted" else {}
     return len((await kv.Range(rpc.RangeRequest(**EVERYTHING, **order))).kvs)
 
 
-@pytest.mark.parametrize("how", ["range", "txn", "sorted"])
+@pytest.mark.parametrize("how", ["range", "txn", "write", "sorted"])
 async def test_one_client_lists_a_prefix_many_times_at_once(new_cluster, how):
     cluster = await start_with_pairs(new_cluster, 512, 20)
     kv = connect_kv(cluster)

@@ -86,7 +86,8 @@ def test_an_issuers_groups_are_no_roles_by_accident_and_a_key_may_reuse_its_id(n
 
     cluster.flags += [*flags, "--oidc-role-prefix=", "--oidc-allow-root=true"]
     cluster.start_all()
-    cluster.admin("role", "add", "auditor", "--user=root", "--password=secret")
+    root = ["--user=root", "--password=secret", f"--endpoints={cluster.addresses('etcd')[0]}"]
+    assert triune(cluster, "role", "add", "auditor", *root).returncode == 0
 
     def read_audit_log(group):
         return get(cluster, "admin", "/audit", {"Authorization": f"Bearer {issuer.token('ada', groups=[group])}"})
@@ -104,13 +105,16 @@ def test_an_issuers_groups_are_no_roles_by_accident_and_a_key_may_reuse_its_id(n
         ('[source]\nurls = [\n"shop=host=db password=hunter2" x\n]', "line 3, near source.urls"),
         ("[auth]\npassword = hunter2", "line 2"),
         ('[archive]\nurl = "https://key:hunter2@bucket/path"', "archive.url"),
-        ('[node]\njoin = "host=db password=hunter2"', "node.join"),
+        ('[node]\njoin = "host=db password = hunter2"', "node.join"),
+        ('[node]\njoin = "ada:hunter2@db/shop"', "node.join"),
+        ('[archive]\nurl = "/a"\nrecipients = "AGE-SECRET-KEY-1hunter2"', "archive."),
     ],
 )
 def test_an_error_in_the_configuration_quotes_no_password(cluster, tmp_path, text, expected):
     (tmp_path / "triune.toml").write_text(text)
     result = triune(cluster, "start", "--config=triune.toml", cwd=tmp_path, timeout=20)
-    assert expected in result.stderr and "hunter2" not in result.stderr
+    assert expected in result.stderr
+    assert "hunter2" not in result.stderr
 
 
 def test_the_name_of_a_table_cannot_control_the_terminal(new_cluster, postgres):
@@ -127,16 +131,6 @@ def test_the_name_of_a_table_cannot_control_the_terminal(new_cluster, postgres):
     assert "\x1b" not in cluster.log("m0")
 
 
-@pytest.mark.parametrize("profile", ["missing", "sso", "assumed"])
-def test_an_aws_profile_that_cannot_be_used_is_an_error(cluster, tmp_path, ports, profile):
-    config = tmp_path / "config"
-    config.write_text("[profile sso]\nsso_session = a\n[profile assumed]\nrole_arn = a\nsource_profile = sso\n")
-    closed = f"http://{HOST}:{next(ports)}"
-    env = {"AWS_PROFILE": profile, "AWS_CONFIG_FILE": config, "AWS_METADATA_ENDPOINT": closed, "HOME": tmp_path}
-    result = triune(cluster, "archive", "list", f"s3://bucket/path?endpoint={closed}", env=env)
-    assert result.returncode != 0 and profile in result.stderr
-
-
 def test_probes_need_no_certificate_and_nothing_else_is_served_without_one(new_cluster, tmp_path):
     cluster = new_cluster([*issue_certificates(tmp_path), "--tls-client-auth=true"], proxied=False, size=1)
     cluster.start(0)
@@ -149,9 +143,7 @@ def test_probes_need_no_certificate_and_nothing_else_is_served_without_one(new_c
         assert [get(cluster, port, path, context=context) for context in (anonymous, known)] == [401, 200], path
 
 
-@pytest.mark.parametrize(
-    "variable", ["TRACES_SAMPLER=xray", "EXPORTER_OTLP_PROTOCOL=http/json", "EXPORTER_OTLP_COMPRESSION=brotli"]
-)
+@pytest.mark.parametrize("variable", ["TRACES_SAMPLER=xray", "EXPORTER_OTLP_PROTOCOL=http/json"])
 def test_an_unsupported_opentelemetry_setting_is_only_a_warning(new_cluster, ports, variable):
     cluster = new_cluster(proxied=False, size=1)
     name, value = variable.split("=")

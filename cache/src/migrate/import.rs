@@ -146,9 +146,10 @@ impl Import {
     /// If Triune fails. It is safe to retry.
     pub fn restore_deadlines(&self) -> Result<(), Error> {
         let mut triune = Connection::open_triune(&self.triune)?;
+        let pause = ExpiryPause::abandoned(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64));
         for database in 0..DATABASES {
             triune.select(database)?;
-            ExpiryPause::abandoned().release(&mut triune, &mut || {})?;
+            pause.release(&mut triune, &mut || {})?;
         }
         Ok(())
     }

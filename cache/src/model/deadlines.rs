@@ -90,11 +90,10 @@ impl Deadlines {
         time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
     }
 
-    /// Whether a deadline looks like one that an import has shifted. One that a client chose, such as 1,000 years, does not.
+    /// Whether a deadline is among the [`shifted_near`] the present.
     pub(crate) fn has_shifted(&self, now_ms: u64) -> bool {
-        const TEN_YEARS_MS: u64 = 3_650 * 86_400_000;
-        let shifted = ABSOLUTE | (self.wall_time_ms(now_ms) + IMPORT_SHIFT_MS.cast_unsigned());
-        self.within(shifted - TEN_YEARS_MS..shifted + TEN_YEARS_MS).next().is_some()
+        let Range { start, end } = shifted_near(self.wall_time_ms(now_ms));
+        self.within(ABSOLUTE | start.cast_unsigned()..ABSOLUTE | end.cast_unsigned()).next().is_some()
     }
 
     /// The time from which a key has expired.
@@ -178,6 +177,13 @@ pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): In
     let place =
         tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
     (table, place.expect("every deadline belongs to an item"))
+}
+
+/// The deadlines that look as if an import has shifted them. One that a client chose, such as 500 or 1,000 years, does not.
+pub(crate) const fn shifted_near(wall_ms: u64) -> Range<i64> {
+    const TEN_YEARS_MS: i64 = 3_650 * 86_400_000;
+    let shifted = wall_ms.cast_signed() + IMPORT_SHIFT_MS;
+    shifted - TEN_YEARS_MS..shifted + TEN_YEARS_MS
 }
 
 /// What an import adds to each deadline until its cutover: about 539 years, in whole seconds. Twice this is below 2⁴⁶, the

@@ -128,15 +128,21 @@ impl pb::kv_server::Kv for EtcdApi {
         let options = CallOptions::of(&request);
         let (_, extensions, request) = request.into_parts();
         let op = convert::txn(request);
-        let (h, result) = if let Some(extension) = self.extension().filter(|_| spans_stores(&op)) {
-            extension.commit(self, &options, op).await?
-        } else if op.is_read_only() {
+        let extension = self.extension().filter(|_| spans_stores(&op));
+        if extension.is_none() && op.is_read_only() {
             return self.read_txn(&options, &extensions, op).await;
-        } else {
-            self.execute(&options, op).await?
+        }
+        let allowance = self.reserve_for_ranges(&options, &extensions, &op).await?;
+        let (h, result) = match extension {
+            Some(extension) => extension.commit(self, &options, op).await?,
+            None => self.execute(&options, op).await?,
         };
         let bytes = txn_weight(&result);
-        self.encoder.respond(convert::txn_response(Some(h), result), bytes).await
+        let response = self.encoder.respond(convert::txn_response(Some(h), result), bytes).await?;
+        Ok(match allowance {
+            Some(allowance) => allowance.keep_for(response, bytes),
+            None => response,
+        })
     }
 
     async fn compact(
@@ -210,6 +216,31 @@ impl EtcdApi {
         }
     }
 
+    /// Waits for the memory of the ranges in a transaction that writes, as large as they are on this member now.
+    async fn reserve_for_ranges(
+        &self,
+        options: &CallOptions,
+        extensions: &Extensions,
+        op: &mvcc::TxnOp,
+    ) -> Result<Option<Allowance>, Status> {
+        let mut bytes = 0;
+        for range in wide_ranges(op) {
+            // In key order, the store measures the whole range. An error is for the transaction to report.
+            let range = mvcc::RangeOp { serializable: true, sort_order: 0, sort_target: 0, ..range.clone() };
+            if let Ok(Err(TooLarge(needed))) = self.range_chunk(options, range_call(range, 0)).await {
+                bytes += needed;
+            }
+        }
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let mut allowance = Allowance::new(self.member_client.responses(), extensions, 2);
+        if bytes > allowance.bytes() {
+            allowance.raise_for_write(bytes).await?;
+        }
+        Ok(Some(allowance))
+    }
+
     /// Returns a chunk of a range, and the rest if there is any. Only the last chunk has a header, `more` and `count`.
     async fn range_chunk(
         &self,
@@ -235,6 +266,21 @@ impl EtcdApi {
 
 /// The store has built no response, because that needs at least this many bytes.
 struct TooLarge(u64);
+
+/// The ranges of all branches that can return more than one pair.
+fn wide_ranges(op: &mvcc::TxnOp) -> Vec<&mvcc::RangeOp> {
+    let mut ranges = Vec::new();
+    for request in op.success.iter().chain(&op.failure).filter_map(|step| step.request.as_ref()) {
+        match request {
+            mvcc::Request::Range(range) if !range.range_end.is_empty() && range.limit != 1 && !range.count_only => {
+                ranges.push(range);
+            }
+            mvcc::Request::Txn(nested) => ranges.extend(wide_ranges(nested)),
+            _ => {}
+        }
+    }
+    ranges
+}
 
 /// The client of a stream may be arbitrarily slow, so the read must not delay the removal of compacted rows. As in etcd,
 /// the stream fails if its revision is removed meanwhile.

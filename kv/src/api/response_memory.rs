@@ -1,8 +1,8 @@
 //! Takes the memory of responses from the member's pool.
 //!
 //! A read tells the store how much it has reserved. If the response would be larger, the store builds none, and returns
-//! its size. The read then waits for that much, and begins again. The responses to writes and the messages of watches
-//! exist before this module sees them, so they are only counted.
+//! its size. The read then waits for that much, and begins again. A transaction that writes measures its ranges before it is
+//! proposed. Other responses to writes, and the messages of watches, exist before this module sees them, and are only counted.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,6 +38,8 @@ struct Reserved(Arc<Reservation>);
 struct Charged {
     body: Body,
     reader: Reader,
+    /// What is left of the current message.
+    message: Body,
 }
 
 /// The connection of a request with these extensions.
@@ -70,6 +72,11 @@ impl Allowance {
         Ok(())
     }
 
+    /// Waits for the memory of a write's response, or for as much of it as a connection can have.
+    pub(super) async fn raise_for_write(&mut self, bytes: u64) -> Result<(), Status> {
+        self.raise(bytes.min((self.reader.bytes_max() / self.copies) as u64)).await
+    }
+
     /// Keeps the memory until the response, which has about `bytes`, is sent.
     pub(super) fn keep_for<M>(self, mut response: Response<M>, bytes: usize) -> Response<M> {
         if let Some(reservation) = self.reservation.filter(|_| bytes >= COUNTED_BYTES_MIN) {
@@ -89,11 +96,12 @@ pub(super) fn hold(reader: &Reader, reservation: Option<Reservation>, body: Body
     let bytes = body.size_hint().lower() as usize;
     let reservation = match reservation {
         _ if bytes < COUNTED_BYTES_MIN => return Ok(body),
-        Some(mut reservation) => {
+        Some(mut reservation) if reservation.bytes() >= bytes => {
             reservation.shrink_to(bytes);
             reservation
         }
-        None => reader.charge(bytes).ok_or_else(too_many_unread)?,
+        // Only the response to a write can exceed what was reserved for it.
+        _ => reader.charge(bytes).ok_or_else(too_many_unread)?,
     };
     Ok(Body::new(ReservedBody::new(body, reservation)))
 }
@@ -102,7 +110,7 @@ pub(super) fn hold(reader: &Reader, reservation: Option<Reservation>, body: Body
 pub(super) fn hold_stream(reader: Reader, reservation: Option<Reservation>, body: Body) -> Body {
     match reservation {
         Some(reservation) => Body::new(ReservedBody::new(body, reservation)),
-        None => Body::new(Charged { body, reader }),
+        None => Body::new(Charged { body, reader, message: Body::empty() }),
     }
 }
 
@@ -120,19 +128,28 @@ impl hyper::body::Body for Charged {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)?) else { return Poll::Ready(None) };
-        let frame = match frame.into_data().map(|message| hold_message(&self.reader, message)) {
-            Ok(Ok(message)) => Frame::data(message),
-            // A client resumes its watches after this status.
-            Ok(Err(status)) => {
-                self.body = Body::empty();
-                let mut trailers = http::HeaderMap::new();
-                status.add_header(&mut trailers)?;
-                Frame::trailers(trailers)
+        loop {
+            if let Some(piece) = ready!(Pin::new(&mut self.message).poll_frame(cx)) {
+                return Poll::Ready(Some(piece));
             }
-            Err(trailers) => trailers,
-        };
-        Poll::Ready(Some(Ok(frame)))
+            self.message = Body::empty();
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)?) else { return Poll::Ready(None) };
+            let message = match frame.into_data() {
+                Ok(message) if message.len() < COUNTED_BYTES_MIN => return Poll::Ready(Some(Ok(Frame::data(message)))),
+                Ok(message) => Body::new(axum::body::Body::from(message)),
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            };
+            match hold(&self.reader, None, message) {
+                Ok(message) => self.message = message,
+                // A client resumes its watches after this status.
+                Err(status) => {
+                    self.body = Body::empty();
+                    let mut trailers = http::HeaderMap::new();
+                    status.add_header(&mut trailers)?;
+                    return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+                }
+            }
+        }
     }
 }
 

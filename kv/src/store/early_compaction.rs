@@ -24,7 +24,6 @@ impl EarlyCompaction {
 
     /// Returns when the next compaction is due, or `None` if the history fits.
     pub(super) fn due_at(&self, store: &Store) -> Option<Nanos> {
-        // This is below the 80 % at which an operator is warned.
         let is_near_quota = store.approx_bytes() >= self.quota_bytes / 4 * 3;
         // However much the live data takes, a paged list or a watch needs its revision for a while.
         let is_worthwhile = store.history_bytes() >= self.quota_bytes / 2 && store.can_free_history();

@@ -42,9 +42,6 @@ pub(crate) async fn warn_near_limits(member_client: Arc<MemberClient>, setting_o
 /// Returns the use of all limits: those that the member reports in its `status`, and those that the ports measure.
 pub(super) fn usage(member_client: &MemberClient, status: Option<&Status>) -> Usage {
     let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
-    if let Some(status) = status {
-        usage.record("etcd.quota", status.db_bytes_in_use, status.quota_bytes);
-    }
     member_client.gauges().report(&mut usage);
     usage
 }

@@ -71,7 +71,8 @@ impl Visitor {
     /// Such a page has no password and no certificate, and sends its own name as the host.
     pub fn may_be_rebound(&self, logins: &Logins, request: &Parts) -> bool {
         let Some(client) = client(&request.extensions) else { return false };
-        if self.account.is_some() || client.user != User::Anonymous {
+        // Routes that an application has mounted have no address of their own. It guards them, under its own names.
+        if self.account.is_some() || client.user != User::Anonymous || client.local.ip().is_unspecified() {
             return false;
         }
         let host = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());

@@ -20,7 +20,8 @@ impl Probes {
     /// Takes the health checks from `routes`.
     pub(crate) fn new(routes: Router) -> Self {
         Self(routes.layer(from_fn(async |request: Request, next: Next| {
-            if PATHS.contains(&request.uri().path()) {
+            let path = request.uri().path();
+            if PATHS.contains(&path) || CHECK_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) {
                 return next.run(request).await;
             }
             (StatusCode::UNAUTHORIZED, "this port requires a client certificate\n").into_response()
@@ -37,6 +38,7 @@ impl Probes {
 }
 
 const PATHS: [&str; 4] = ["/healthz", "/health", "/livez", "/readyz"];
+const CHECK_PREFIXES: [&str; 2] = ["/livez/", "/readyz/"];
 const STREAMS_MAX: u32 = 4;
 /// Longer than the timeout of a probe.
 const LIFETIME: Duration = Duration::from_secs(10);

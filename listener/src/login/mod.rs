@@ -176,7 +176,9 @@ impl Logins {
         let state = Arc::new(State::new(settings, member_client.gauges().max(limits::AUTH_TOKENS)));
         let measured = Arc::clone(&state);
         let clock = Arc::clone(&member_client.clock);
-        member_client.gauges().measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.now().log_ms) as u64);
+        member_client
+            .gauges()
+            .measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.estimate().log_ms) as u64);
         member_client.observe(state.clone());
         Self { member_client, state }
     }
@@ -463,14 +465,14 @@ impl Logins {
             .timeout(CATCH_UP_TIMEOUT)
             .require_leader()
             .await;
-        tokens.add(token, self.member_client.clock.now().log_ms);
+        tokens.add(token, self.member_client.clock.estimate().log_ms);
         Ok((header, text))
     }
 
     /// Returns the login that a token represents, unless the token is unknown here or has expired.
     pub(crate) fn find_token(&self, token: &[u8]) -> Option<Principal> {
         let of_issuer = self.issuer().and_then(|issuer| issuer.find(token, &self.accounts()));
-        of_issuer.or_else(|| self.state.tokens.find(token, self.member_client.clock.now()))
+        of_issuer.or_else(|| self.state.tokens.find(token, self.member_client.clock.estimate()))
     }
 
     /// Whether a request's token needs [`Self::login_with_token`]. An old token of the etcd port must not get there:

@@ -47,15 +47,13 @@ impl Trials {
 
         // Files that are unusable by themselves are reported elsewhere.
         let client = self.config.source().build(&files).ok()?.client;
-        let results =
-            join_all(untried.iter().map(|addr| timeout(WAIT_MAX, shake_hands(addr, Arc::clone(&client))))).await;
+        let results = join_all(untried.iter().map(|addr| shake_hands(addr, Arc::clone(&client)))).await;
         let mut failure = None;
         for (addr, result) in untried.into_iter().zip(results) {
             match result {
-                Ok(Ok(())) => _ = self.accepted.lock().insert(addr.clone(), files.clone()),
-                // This is the kind of all errors of rustls.
-                Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => failure = Some((addr.clone(), error)),
-                Ok(Err(_)) | Err(_) => {}
+                Some(Ok(())) => _ = self.accepted.lock().insert(addr.clone(), files.clone()),
+                Some(Err(error)) => failure = Some((addr.clone(), error)),
+                None => {}
             }
         }
         failure
@@ -69,12 +67,21 @@ impl std::fmt::Debug for Trials {
     }
 }
 
-async fn shake_hands(addr: &str, config: Arc<ClientConfig>) -> io::Result<()> {
-    let mut stream = Stream::connect_tls(TcpStream::connect(addr).await?, config, addr).await?;
-    // In TLS 1.3 the server checks the client's certificate last, so its rejection arrives as the first read.
-    let _may_be_closed = stream.shutdown().await;
-    stream.read(&mut [0]).await.map(drop)
+/// Returns `None` if the peer is down.
+async fn shake_hands(addr: &str, config: Arc<ClientConfig>) -> Option<io::Result<()>> {
+    let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await.ok()?.ok()?;
+    let verdict = async {
+        let mut stream = Stream::connect_tls(socket, config, addr).await?;
+        // In TLS 1.3 the server checks the client's certificate last, so its rejection arrives as the first read.
+        let _may_be_closed = stream.shutdown().await;
+        match stream.read(&mut [0]).await {
+            Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
+            _ => Ok(()),
+        }
+    };
+    Some(timeout(VERDICT_TIMEOUT, verdict).await.unwrap_or_else(|elapsed| Err(elapsed.into())))
 }
 
-/// A status poll waits a little longer.
-const WAIT_MAX: Duration = Duration::from_millis(600);
+/// A status poll waits a little longer, so a peer that is down does not delay it.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -32,6 +32,13 @@ impl SharedClock {
             Time { wall_offset_ms: wall_ms.cast_signed() - last.log_ms.cast_signed(), ..last }
         })
     }
+
+    /// Like [`Self::now`], but log time advances with the guess. It is for credentials, whose late expiry is the unsafe side.
+    pub fn estimate(&self) -> Time {
+        let now = self.now();
+        let wall_offset_ms = self.0.lock().map_or(0, |clock| clock.wall_offset_ms);
+        Time { log_ms: now.wall_time_ms().saturating_add_signed(-wall_offset_ms), wall_offset_ms }
+    }
 }
 
 /// The system clock, as Unix time in ms.

@@ -55,8 +55,8 @@ pub(super) async fn run(budget: MemoryBudget, responses: ResponsePool, port: Mem
     let mut reported: Option<(MemoryUse, Instant)> = None;
     loop {
         let mut used = measure(budget);
-        // Responses have their own part of the budget, and must not cause the rejection of writes.
-        used.allocated_bytes = used.allocated_bytes.saturating_sub(responses.used_bytes() as u64);
+        // Responses have their own part of the budget, so they do not count as data.
+        used.allocated_bytes = used.allocated_bytes.saturating_sub(responses.large_bytes() as u64);
         let is_due = reported.is_none_or(|(last, at)| {
             let change = last.allocated_bytes.abs_diff(used.allocated_bytes);
             let change = change.max(last.resident_bytes.abs_diff(used.resident_bytes));

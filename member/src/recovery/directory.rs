@@ -29,5 +29,5 @@ pub fn check_format(dir: &Path) -> Result<(), OlderFormat> {
 }
 
 /// The file in which a restore records its progress. Its first line is [`FORMAT_LABEL`] and a cluster version.
-pub(super) const MARKER: &str = "restored";
+pub(super) const MARKER: &str = layout::RESTORED;
 pub(super) const FORMAT_LABEL: &str = "format ";

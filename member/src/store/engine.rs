@@ -30,7 +30,7 @@ use crate::value::Message;
 use crate::version::ClusterVersion;
 
 /// The replicated state of one store in one group. The methods with a default are hooks that only some stores need.
-/// The member calls all of them, so to override one is to opt in.
+/// To override one is to opt in. Only [`prepare`](Engine::prepare) also needs a constant, and a few hooks work in pairs.
 ///
 /// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
 ///    [`Context::now`], a [`Ticket`] or a local setting.
@@ -290,7 +290,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn end(&mut self, cx: &mut Context<Self>) {}
 
     /// Responds to a request that only the leader can serve, with [`LeaderRequest::serve`]. A quorum has confirmed the
-    /// leadership since the request arrived. It may arrive more than once.
+    /// leadership since the request arrived. It may arrive more than once. Override `decode_response` too.
     fn request(&mut self, cx: &mut Context<Self>, request: &LeaderRequest) -> LeaderReply<Bytes> {
         LeaderReply::Retry
     }

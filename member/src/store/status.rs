@@ -223,7 +223,7 @@ pub struct Status {
     pub cluster_name: String,
     /// The size of the store file. The host fills it in.
     pub db_bytes: u64,
-    /// Bytes of the rows in that file that count against the quota, and of the member table.
+    /// Bytes of the key-value store's rows in that file, history included, and of the member table.
     pub db_bytes_in_use: u64,
     /// The quota, in bytes.
     pub quota_bytes: u64,
@@ -261,6 +261,11 @@ pub struct Status {
     pub groups_quiescent: u64,
     /// How far this machine's clock is ahead of the wall-clock time of the majority.
     pub clock_skew_ms: i64,
+}
+
+impl Status {
+    /// The name of the quota in [`Self::usage`]. With auto-compaction, history does not count against it.
+    pub const QUOTA: &str = "etcd.quota";
 }
 
 /// At most one value of each type. A store defines the type of its report.

@@ -34,7 +34,7 @@ impl ResponseBudget {
         if missing == 0 {
             return true;
         }
-        let Some(reservation) = self.reader.try_reserve(missing) else {
+        let Some(reservation) = self.reader.demand(missing) else {
             self.metrics.shortened_fetches.inc();
             return false;
         };

@@ -202,6 +202,10 @@ impl Connection<'_> {
             !response.body.ends_with(b"HTTPS server.\n"),
             "cannot connect to {addr}: the port uses TLS; pass --cacert"
         );
+        ensure!(
+            !response.body.ends_with(b"requires a client certificate\n"),
+            "cannot connect to {addr}: the port requires a client certificate; pass --cert and --key"
+        );
         if response.status == 404 {
             return Ok(None);
         }

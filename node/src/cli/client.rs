@@ -3,7 +3,6 @@
 //! A connection is first probed, so that a wrong port gets a clear error. With `--user`, it then logs in and adds the
 //! token to each call.
 
-use crate::cli::output::print_error;
 use std::io;
 use std::process::ExitCode;
 use std::task::{Context, Poll};
@@ -27,6 +26,7 @@ use triune_member::settings::positive_duration;
 use triune_transport::tcp::Stream;
 
 use super::credentials::Credentials;
+use crate::cli::output::print_error;
 
 /// A connection to an etcd port, with its login.
 pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;

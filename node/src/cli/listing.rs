@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::table::Table;
+use crate::printable::printable;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct Format {
@@ -49,8 +50,7 @@ fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         // A cell can hold a name that a client chose, such as a topic's. It must not be able to control the terminal.
-        Value::String(text) if text.contains(char::is_control) => text.escape_debug().to_string(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => printable(text),
         other => other.to_string(),
     }
 }

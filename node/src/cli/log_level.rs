@@ -37,7 +37,7 @@ pub(super) async fn run(Options { level, reset, target }: Options) -> anyhow::Re
             Ok(Levels { level, configured }) if level == configured => print_line(&format!("{endpoint}  {level}")),
             Ok(Levels { level, configured }) => print_line(&format!("{endpoint}  {level} (configured: {configured})")),
             Err(error) => {
-                eprintln!("triune: {error:#}");
+                super::output::print_error(&error);
                 code = ExitCode::FAILURE;
             }
         }

@@ -67,7 +67,7 @@ async fn watch(admin: &mut AdminClient, options: &Options) -> anyhow::Result<Exi
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
                 written => written?,
             },
-            Err(error) => eprintln!("{clear_screen}triune: {error:#}"),
+            Err(error) => eprintln!("{clear_screen}triune: {}", printable_lines(&format!("{error:#}"))),
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     }

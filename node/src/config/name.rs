@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use triune_storage::{Identity, layout};
+use triune_storage::{FileDisk, layout};
 
 use super::error::ConfigError;
 use super::layers::Layers;
@@ -22,7 +22,7 @@ pub(super) fn default_name(layers: &Layers) -> Result<String, ConfigError> {
         return Ok(host);
     }
     if let Some(dir) = layers.find("node.data_dir") {
-        return Ok(Identity::peek(Path::new(&dir.text)).map_or(host, |identity| identity.name));
+        return Ok(FileDisk::peek_identity(Path::new(&dir.text)).map_or(host, |identity| identity.name));
     }
     let names = members_in(Path::new(DATA_ROOT));
     match &names[..] {

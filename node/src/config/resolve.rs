@@ -390,7 +390,7 @@ impl Texts<'_> {
             }
         }
 
-        if self.layers.find("node.name").is_none() {
+        if self.layers.find("node.name").is_none() && self.text("node.name").is_empty() {
             let name = default_name(self.layers)?;
             self.defaults.push(("node.name", name));
         }
@@ -616,7 +616,8 @@ pub(crate) fn check_distinct(members: &[InitialMember]) -> Result<(), InitialClu
     Ok(())
 }
 
-/// Whether a value must not be shown: a URL with a login, or a connection string in the wrong setting.
+/// Whether a value must not be shown: a login, a connection string in the wrong setting, or the private half of a key.
 fn may_have_secret(value: &str) -> bool {
-    (value.contains("://") && value.contains('@')) || value.to_ascii_lowercase().contains("password=")
+    let value = value.to_ascii_lowercase().replace(' ', "");
+    ["@", "password=", "secret-key-"].iter().any(|mark| value.contains(mark))
 }

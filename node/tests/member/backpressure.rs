@@ -4,7 +4,7 @@ use triune_cache::internal::{Batch, store as cache};
 use triune_kv::internal::mvcc::CompactOp;
 use triune_kv::internal::store as kv;
 use triune_member::api::{Call, Pacing, WaitPolicy};
-use triune_member::store::Resources as _;
+use triune_member::store::Engine as _;
 use triune_member::testing::MemberLimits;
 use triune_mq::RawRecord;
 use triune_mq::internal::{Append, NewTopic, store as mq};

@@ -167,7 +167,7 @@ impl Engine for Counter {
     }
 
     fn decode_response(response: Bytes) -> Option<Self::Reply> {
-        <Total as prost::Message>::decode(response).ok()
+        Total::decode(response).ok()
     }
 
     fn prepare(&mut self, _: &mut Context<Self>, id: CommandId, op: Op) -> Option<Op> {

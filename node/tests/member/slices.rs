@@ -87,6 +87,11 @@ fn a_read_with_a_bound_says_what_it_needs_instead_of_exceeding_it() {
     let page = kv::Query::RangeWithin(RangeOp { limit: 10, ..all() }, 1_000);
     let Ok(Reply::Kv(kv::KvReply::Range(page))) = c.call(0, read_call(page, Consistency::Local)) else { panic!() };
     assert_eq!((page.kvs.len(), page.count), (10, KEYS as i64), "only the page counts");
+
+    c.call(0, put("k0000", &"v".repeat(1 << 20))).unwrap();
+    let keys = kv::Query::RangeWithin(RangeOp { keys_only: true, ..descending }, 1 << 20);
+    let reply = c.call(0, read_call(keys, Consistency::Local)).unwrap();
+    assert!(!matches!(reply, Reply::Kv(kv::KvReply::TooLarge(_))), "values do not count");
 }
 
 #[test]

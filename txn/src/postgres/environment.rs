@@ -16,11 +16,14 @@ pub(super) fn apply(options: &mut Options, variable: impl Fn(&str) -> Option<Str
     }
 
     let legacy_mode = get("PGREQUIRESSL").filter(|value| value.starts_with('1')).map(|_| "require".to_owned());
-    let default_roots =
-        get("HOME").map(|home| format!("{home}/.postgresql/root.crt")).filter(|it| Path::new(it).exists());
+    let in_home =
+        |name| get("HOME").map(|home| format!("{home}/.postgresql/{name}")).filter(|it| Path::new(it).exists());
+    if let Some(list) = in_home("root.crl") {
+        return Err(UrlError(format!("{list} exists, and revocation lists are not supported")));
+    }
     for (option, value) in [
         ("sslmode", get("PGSSLMODE").or(legacy_mode)),
-        ("sslrootcert", get("PGSSLROOTCERT").or(default_roots)),
+        ("sslrootcert", get("PGSSLROOTCERT").or_else(|| in_home("root.crt"))),
         ("channel_binding", get("PGCHANNELBINDING")),
     ] {
         if let Some(value) = value {

@@ -160,13 +160,14 @@ impl Clients {
     }
 
     /// Replies before the request has arrived. Most clients read only when they have sent it all, so the connection stays.
-    fn reject_too_large(&self, conn: &mut Connection) {
+    fn reject_too_large(&mut self, conn: &mut Connection) {
         if let Some(multi) = &mut conn.multi {
             multi.failed = true;
         }
         let start = conn.output.len();
         conn.reply().error(self.router.settings.request_limit.exceeded());
         conn.apply_reply_mode(start);
+        self.finish_command(conn);
     }
 
     /// Runs one command, or forwards it. The command is the first `size` bytes of `input`.

@@ -191,5 +191,5 @@ pub(super) fn subject_of(principal: &Principal) -> Option<Arc<Subject>> {
 
 const ROOT_IS_NEEDED: &str = "ERR The 'root' user cannot be removed or disabled while authentication is enabled";
 
-const OTHER_PORTS_STAY_OPEN: &str = "ERR a password for the user 'default' would leave the etcd and Kafka ports and backups open; \
+const OTHER_PORTS_STAY_OPEN: &str = "ERR to lock the user 'default' would leave the etcd and Kafka ports and backups open; \
     enable authentication with --root-password-file";

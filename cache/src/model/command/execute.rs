@@ -75,7 +75,7 @@ impl Keyspace {
         };
         if let Err(error) = handler(&mut cx, args) {
             // The handler may have written a part of its reply.
-            cx.out.buffer.truncate(start);
+            cx.out.discard_from(start);
             cx.out.error(error);
         }
         let Context { rng, outcome, .. } = cx;

@@ -38,8 +38,7 @@ impl EntryMeta {
         Self { word: self.word & !HAS_DEADLINE | if has_deadline { HAS_DEADLINE } else { 0 }, ..self }
     }
 
-    /// Records an access. Most reads find the current tick already there, and leave the cache line clean. An
-    /// access that is reported late does not set the time back.
+    /// Records an access. One that is reported late does not set the time back.
     #[inline]
     pub(super) fn touch(&mut self, now_ms: u64) {
         let tick = now_ms / TICK_MS % TICKS;

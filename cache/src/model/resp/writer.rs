@@ -50,6 +50,15 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Removes an unfinished reply. The memory of a large one is freed now, and not when the error has been sent.
+    pub(crate) fn discard_from(&mut self, start: usize) {
+        let is_large = self.buffer.len() - start > 1 << 20;
+        self.buffer.truncate(start);
+        if is_large {
+            self.buffer.shrink_to_fit();
+        }
+    }
+
     /// Lowers [`Self::bytes_max`].
     pub(crate) const fn with_bytes_max(self, bytes_max: usize) -> Self {
         Self { bytes_max, ..self }

@@ -27,8 +27,8 @@ pub(super) struct Selection {
     count: i64,
     /// Keys that passed the filters.
     matched: i64,
-    /// The best `limit` matches so far, when the response is not in key order. Ties keep key order.
-    sorted: BTreeMap<(Rank, i64), Point>,
+    /// The best `limit` matches so far and their sizes, when the response is not in key order. Ties keep key order.
+    sorted: BTreeMap<(Rank, i64), (Point, u64)>,
     /// The memory that the response needs for the matches so far.
     pub(super) needed_bytes: u64,
     /// Once `needed_bytes` exceeds this, no more versions are emitted, and the rest is only measured.
@@ -94,22 +94,24 @@ impl Selection {
                 return Ok(true);
             }
             *matched += 1;
+            // A rank by value has a copy of the value.
+            let has_value = !op.keys_only || op.sort_target() == SortTarget::Value;
+            let bytes = if has_value { found.point.bytes() } else { found.key_bytes as u64 };
             if in_key_order {
                 // Past the limit nothing is emitted, but the walk continues: `count` covers the whole range.
                 if *matched > op.limit {
                     return Ok(*needed_bytes <= *bytes_max);
                 }
-                *needed_bytes +=
-                    PAIR_BYTES as u64 + if op.keys_only { found.key_bytes as u64 } else { found.point.bytes() };
+                *needed_bytes += PAIR_BYTES as u64 + bytes;
                 return if *needed_bytes > *bytes_max { Ok(true) } else { emit(found.point, budget) };
             }
             budget.spend(cost::TREE);
-            sorted.insert((rank(op, found, *matched, &mut reader, budget)?, *matched), found.point);
-            *needed_bytes += SORTED_PAIR_BYTES + found.point.bytes();
+            sorted.insert((rank(op, found, *matched, &mut reader, budget)?, *matched), (found.point, bytes));
+            *needed_bytes += SORTED_PAIR_BYTES + bytes;
             if *matched > op.limit
-                && let Some((_, worst)) = sorted.pop_last()
+                && let Some((_, (_, worst_bytes))) = sorted.pop_last()
             {
-                *needed_bytes -= SORTED_PAIR_BYTES + worst.bytes();
+                *needed_bytes -= SORTED_PAIR_BYTES + worst_bytes;
             }
             Ok(*needed_bytes <= *bytes_max)
         })?;
@@ -118,7 +120,7 @@ impl Selection {
         while cursor.is_done()
             && *needed_bytes <= *bytes_max
             && !budget.is_spent()
-            && let Some((_, point)) = sorted.pop_first()
+            && let Some((_, (point, _))) = sorted.pop_first()
         {
             if !emit(point, budget)? {
                 break;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::Hash;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::{ConnectionKey, Reservation};
 
@@ -21,6 +22,8 @@ pub(super) struct Lane {
     blocked_ports: Vec<&'static str>,
     /// Likewise, whether a read waits for the lane as a whole.
     is_blocked: bool,
+    /// When the lane was last searched for stalled connections.
+    pub(super) searched_at: Option<Instant>,
 }
 
 #[derive(Debug)]

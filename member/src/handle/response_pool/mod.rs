@@ -75,7 +75,6 @@ struct State {
     unread: HashMap<u64, (ConnectionKey, LaneKind, Instant)>,
     /// How to close each connection. See [`Reader::stalled`].
     closers: HashMap<ConnectionKey, Arc<Notify>>,
-    searched_at: Option<Instant>,
 }
 
 impl ResponsePool {
@@ -88,7 +87,6 @@ impl ResponsePool {
             last_id: 0,
             unread: HashMap::new(),
             closers: HashMap::new(),
-            searched_at: None,
         })))
     }
 
@@ -101,6 +99,12 @@ impl ResponsePool {
     pub(crate) fn used_bytes(&self) -> usize {
         let state = self.0.lock();
         state.small.used_bytes() + state.large.used_bytes() + state.overdraft.used_bytes()
+    }
+
+    /// The memory of the large responses. Small ones reserve a guess, and most of that is never allocated.
+    pub(crate) fn large_bytes(&self) -> usize {
+        let state = self.0.lock();
+        state.large.used_bytes() + state.overdraft.used_bytes()
     }
 
     /// Changes a lane, and then serves the waiting reads that fit.
@@ -157,33 +161,34 @@ impl Reader {
     /// Reserves the memory unless that needs a wait. This is for a caller that can make do with less.
     pub fn reserve_if_free(&self, bytes: usize) -> Option<Reservation> {
         let mut state = self.pool.0.lock();
-        let lane = [state.lane_for(bytes), LaneKind::Large]
-            .into_iter()
-            .find(|lane| state.lane(*lane).admits(self.connection, bytes))?;
-        Some(self.take(&mut state, lane, bytes))
+        let lane = state.lane_for(bytes);
+        state.lane(lane).admits(self.connection, bytes).then(|| self.take(&mut state, lane, bytes))
     }
 
-    /// Like [`Self::reserve_if_free`], for a caller whose client will ask again. A failure counts as waiting (rule 4).
-    pub fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
-        let reservation = self.reserve_if_free(bytes);
-        if reservation.is_none() {
-            let mut state = self.pool.0.lock();
-            let lane = state.lane_for(bytes);
-            state.close_stalled(self.connection, lane, bytes);
+    /// Reserves the memory for a caller that cannot wait, and whose client will ask again. A small response may take the
+    /// lane of the large ones, and a failure counts as waiting (rule 4).
+    pub fn demand(&self, bytes: usize) -> Option<Reservation> {
+        let mut state = self.pool.0.lock();
+        let own = state.lane_for(bytes);
+        let free = [own, LaneKind::Large].into_iter().find(|lane| state.lane(*lane).admits(self.connection, bytes));
+        if free.is_none() {
+            state.close_stalled(self.connection, own, bytes);
         }
-        reservation
+        free.map(|lane| self.take(&mut state, lane, bytes))
     }
 
     /// Counts a response that exists already, if necessary beyond the pool's size. Reads therefore never make this fail.
     /// It returns `None` if too many such responses are unread, and this connection has several MiB of them.
     pub fn charge(&self, bytes: usize) -> Option<Reservation> {
-        self.try_reserve(bytes).or_else(|| {
+        self.demand(bytes).or_else(|| {
             let mut state = self.pool.0.lock();
-            if !state.overdraft.is_full() || state.overdraft.bytes_of(self.connection) + bytes <= OVERDRAFT_BYTES_FREE {
-                return Some(self.take(&mut state, LaneKind::Overdraft, bytes));
+            if state.overdraft.is_full() {
+                state.close_stalled(self.connection, LaneKind::Overdraft, 0);
+                if state.overdraft.bytes_of(self.connection) >= OVERDRAFT_BYTES_FREE {
+                    return None;
+                }
             }
-            state.close_stalled(self.connection, LaneKind::Overdraft, 0);
-            None
+            Some(self.take(&mut state, LaneKind::Overdraft, bytes))
         })
     }
 
@@ -253,21 +258,22 @@ impl State {
 
     /// Closes the other connections that have stalled in the lane in which `needy` lacks `bytes`.
     fn close_stalled(&mut self, needy: ConnectionKey, kind: LaneKind, bytes: usize) {
+        let obstacle = self.lane(kind).obstacle(needy, bytes).filter(|_| kind != LaneKind::Overdraft);
         // Closing others would not raise its own share.
-        if kind != LaneKind::Overdraft && self.lane(kind).obstacle(needy, bytes) == Some(Obstacle::Connection) {
+        if obstacle == Some(Obstacle::Connection) {
             return;
         }
         // Thousands of reads may wait, and the search visits all unread responses.
         let now = Instant::now();
-        if self.searched_at.is_some_and(|at| now - at < SEARCH_INTERVAL / 10) {
+        let searched_at = &mut self.lane(kind).searched_at;
+        if searched_at.is_some_and(|at| now - at < SEARCH_INTERVAL / 10) {
             return;
         }
-        self.searched_at = Some(now);
-        // A small response may also take the lane of the large ones.
-        let is_in_the_way = |lane| lane == kind || (kind, lane) == (LaneKind::Small, LaneKind::Large);
+        *searched_at = Some(now);
         for &(connection, lane, since) in self.unread.values() {
             if connection != needy
-                && is_in_the_way(lane)
+                && lane == kind
+                && (connection.port == needy.port || obstacle != Some(Obstacle::Port))
                 && now - since >= STALL_MAX
                 && let Some(closer) = self.closers.remove(&connection)
             {
@@ -315,7 +321,7 @@ impl Drop for Registration<'_> {
 
 /// The largest value of etcd and the largest batch of Kafka are smaller, with their default settings.
 const SMALL_BYTES_MAX: usize = 2 << 20;
-/// What each connection may have in the overdraft, however full that is.
+/// A connection with less in the overdraft may add a response, however full that is.
 const OVERDRAFT_BYTES_FREE: usize = 4 << 20;
 /// A client that takes no part of a response for this long has stalled.
 const STALL_MAX: Duration = Duration::from_secs(10);

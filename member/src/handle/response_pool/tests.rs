@@ -52,10 +52,23 @@ async fn nothing_overtakes_a_waiting_read_until_it_is_cancelled() {
 async fn reads_never_make_the_response_to_a_write_fail() {
     let pool = pool();
     let reader = reader(&pool, "a", 1);
-    let _reads = Vec::from_iter(std::iter::from_fn(|| reader.reserve_if_free(MIB)));
+    let _reads = Vec::from_iter(std::iter::from_fn(|| reader.demand(MIB)));
     let unread = Vec::from_iter(std::iter::from_fn(|| reader.charge(MIB)));
     assert_eq!(unread.len(), 16);
-    assert!(pool.reader("a", None).charge(2 * MIB).is_some());
+    assert!(pool.reader("a", None).charge(20 * MIB).is_some(), "this connection has nothing unread");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_has_stalled_in_the_overdraft_is_closed_when_that_is_full() {
+    let pool = pool();
+    let [reading, stalling, writing] = [1, 2, 3].map(|client| reader(&pool, "a", client));
+    let _read = reading.reserve(90 * MIB).await.unwrap();
+    let unread = stalling.charge(20 * MIB).unwrap();
+    unread.await_client();
+    let mut stalled = pin!(stalling.stalled());
+    assert!(timeout(STALL_MAX, &mut stalled).await.is_err());
+    assert!(writing.charge(20 * MIB).is_some());
+    assert!(poll(stalled).is_ready());
 }
 
 #[tokio::test(start_paused = true)]

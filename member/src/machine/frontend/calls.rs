@@ -496,6 +496,7 @@ impl Frontend {
         let limits = &self.config.limits;
         usage.record(limits::WAITING_REQUESTS.name, self.waiting() as u64, limits.waiting_max as u64);
         usage.record(limits::WAITING_BYTES.name, self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
+        usage.record(Status::QUOTA, self.state.bytes, limits.quota_bytes);
         Status {
             usage,
             pending: self.waiting() as u64,

@@ -15,6 +15,10 @@ impl Replicator {
     pub(super) fn step_clocks(&mut self, turn: &mut Turn<'_>, message: ToClock) {
         let now = turn.now;
         let (before, origin_before) = (self.clocks.shown(), self.clocks.known_origin(now));
+        if origin_before.is_none() {
+            // What was gained meanwhile has been reported as a stall.
+            self.clocks.take_gain(now);
+        }
         self.update_clocks(now, message);
         let (after, origin_after) = (self.clocks.shown(), self.clocks.known_origin(now));
         if let Some(clock) = after
@@ -23,10 +27,8 @@ impl Replicator {
             turn.output(Output::Clock(clock));
         }
         // The leader's timers run on the monotonic clock, so what that has gained on the majority must not count.
-        let gained_ms = origin_before.zip(origin_after).map_or(0, |(before, after)| before - after);
-        if gained_ms >= GAIN_MS_MIN {
-            let since = now.since(Nanos::from_millis(gained_ms.cast_unsigned()));
-            turn.queues.state.push_back(ToState::Stalled { since });
+        if let Some(gain) = self.clocks.take_gain(now) {
+            turn.queues.state.push_back(ToState::Stalled { since: now.since(gain) });
         }
 
         // The host sends the system clock once a second.
@@ -100,7 +102,5 @@ impl Replicator {
     }
 }
 
-/// Smaller corrections of the monotonic clock are ordinary drift.
-const GAIN_MS_MIN: i64 = 10;
 /// How far the wall-clock time in an idle group's log may drift from the leader's.
 const LAG_MS_MAX: u64 = 100;

@@ -2,7 +2,7 @@
 //!
 //! The mount point of a volume that is not mounted is an empty directory. A member would fill it, and report a healthy
 //! archive that is hidden as soon as the volume returns. So a member records in its data directory where it has seen its
-//! cluster's archive. After a restart, it uses that location only if the archive is still there.
+//! cluster's archive. From then on, it uses that location only if the archive is still there.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +25,9 @@ pub(super) struct ContinuedBucket {
     /// The empty file in the data directory that says that the archive was here.
     marker: String,
     is_marked: AtomicBool,
+    /// Whether the archive was seen in S3, where nothing can be unmounted and each look has a price.
     is_found: AtomicBool,
+    is_s3: bool,
 }
 
 impl ContinuedBucket {
@@ -33,8 +35,9 @@ impl ContinuedBucket {
         let store = Arc::clone(&settings.store);
         let directory = format!("{}/", Archive::new(Arc::clone(&store), cluster).directory());
         let marker = format!("archived-{cluster}-{:08x}", crc32c::crc32c(settings.url.as_bytes()));
-        let is_marked = disk.open(&marker, OpenMode::Read).is_ok().into();
-        Self { store, disk, directory, marker, is_marked, is_found: false.into() }
+        let is_marked = AtomicBool::new(!matches!(disk.open(&marker, OpenMode::Read), Err(DiskError::NotFound { .. })));
+        let is_s3 = settings.url.starts_with("s3:");
+        Self { store, disk, directory, marker, is_marked, is_found: false.into(), is_s3 }
     }
 
     pub(super) fn is_marked(&self) -> bool {
@@ -52,10 +55,9 @@ impl ContinuedBucket {
     }
 
     fn has_archive(&self) -> Result<bool, ObjectError> {
-        if !self.is_found.load(Ordering::Relaxed) && !self.store.directories(&self.directory)?.is_empty() {
-            self.is_found.store(true, Ordering::Relaxed);
-        }
-        Ok(self.is_found.load(Ordering::Relaxed))
+        let is_found = self.is_found.load(Ordering::Relaxed) || !self.store.directories(&self.directory)?.is_empty();
+        self.is_found.store(is_found && self.is_s3, Ordering::Relaxed);
+        Ok(is_found)
     }
 
     fn checked(&self) -> Result<&dyn ObjectStore, ObjectError> {

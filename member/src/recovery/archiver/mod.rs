@@ -304,8 +304,8 @@ const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(50);
 const FENCE_INTERVAL: Duration = Duration::from_secs(2);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+const MARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 // The problems that `triune status` shows.
-const MARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const FENCED: &str =
     "A promotion was attempted; if it still pauses this cluster, repeat `triune promote` or run it with --abort";

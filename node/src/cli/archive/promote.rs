@@ -62,7 +62,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     if let Some(PromotionError::Undecided(_) | PromotionError::Unknown(_) | PromotionError::NotServing(_)) =
         error.downcast_ref::<PromotionError>()
     {
-        eprintln!("triune: {error:#}");
+        crate::cli::output::print_error(&error);
         return Ok(ExitCode::from(EXIT_UNFINISHED));
     }
     Err(error)

@@ -1,8 +1,6 @@
 //! `triune consumer-group`: lists consumer groups and share groups, shows their lag, changes their settings and moves
 //! their offsets.
 
-use std::io::{self, Write as _};
-
 use anyhow::{Context as _, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
@@ -17,6 +15,7 @@ use super::client::{Brokers, Client, check, select_partitions};
 use super::settings::{self, Changes};
 use super::{redrive, skip};
 use crate::cli::listing::{Format, Listing};
+use crate::cli::output::print_line;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -116,7 +115,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
             skip::run(client, &etcd, options)?
         }
     };
-    Ok(writeln!(io::stdout(), "{output}")?)
+    print_line(&output);
+    Ok(())
 }
 
 /// Returns a line if the group names a dead-letter topic that cannot be used yet.

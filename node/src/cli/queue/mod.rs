@@ -10,9 +10,10 @@ mod settings;
 mod skip;
 pub(super) mod topic;
 
-use crate::cli::output::print_error;
 use std::io;
 use std::process::ExitCode;
+
+use crate::cli::output::print_error;
 
 /// Reports the result of a command.
 pub(super) fn finish(result: anyhow::Result<()>) -> ExitCode {

@@ -1,6 +1,5 @@
 //! `triune topic`: creates, lists, describes, changes and deletes topics, with Kafka's admin requests.
 
-use std::io::{self, Write as _};
 use std::ops::Range;
 
 use anyhow::Context as _;
@@ -14,6 +13,7 @@ use super::client::{Brokers, Client, EARLIEST_LOCAL, check, select_partitions};
 use super::redrive;
 use super::settings::{self, Changes, parse_setting};
 use crate::cli::listing::{Format, Listing};
+use crate::cli::output::print_line;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -87,7 +87,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         Action::Describe { topic, format } => describe(client, &topic)?.render(format),
         Action::Delete { topic } => delete(client, &topic)?,
     };
-    Ok(writeln!(io::stdout(), "{output}")?)
+    print_line(&output);
+    Ok(())
 }
 
 fn create(

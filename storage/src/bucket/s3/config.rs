@@ -74,7 +74,9 @@ pub(super) fn read() -> Result<Vec<(Key, String)>, String> {
 fn unsupported_login(profile: &[(String, String)]) -> Option<&'static str> {
     let has = |wanted: &&str| profile.iter().any(|(name, _)| name == wanted);
     let role = Some("role_arn").filter(|name| has(name) && !has(&"web_identity_token_file"));
-    role.or_else(|| ["credential_process", "sso_session", "sso_start_url", "login_session"].into_iter().find(has))
+    // Tools for single sign-on write the key that they have got beside these.
+    let login = ["credential_process", "sso_session", "sso_start_url", "login_session"].into_iter().find(has);
+    role.or(login.filter(|_| !has(&"aws_access_key_id")))
 }
 
 /// Merges the settings of the files and of the variables, and drops those that are unknown or empty.

@@ -13,7 +13,8 @@
 //!
 //! 1. A member runs the clocks with its own monotonic clock, but only briefly. It cannot tell a jump of that clock from a
 //!    pause, so after either it asks its peers. A single voter is its own majority, and never asks.
-//! 2. Its log time follows the majority's in both directions. What it shows stands still instead of going back.
+//! 2. Its log time follows the majority's in both directions. After a correction of a few seconds, what it shows
+//!    stands still instead of going back.
 //! 3. Only the second way to start derives log time from the wall-clock time, and only for the voters that have restarted.
 //!    That is how downtime counts.
 //! 4. The wall-clock time moves only as far as a majority agrees.
@@ -56,6 +57,8 @@ pub(crate) struct Clocks {
     log_end: Option<Time>,
     /// The time that a read-only member shows.
     stopped_at: Option<Time>,
+    /// The origin of log time that [`Self::take_gain`] measures from.
+    gain_base: Option<i64>,
 }
 
 impl Clocks {
@@ -74,6 +77,7 @@ impl Clocks {
             stamp_ms,
             log_end: None,
             stopped_at: None,
+            gain_base: None,
         }
     }
 
@@ -95,6 +99,16 @@ impl Clocks {
     /// The origin of log time, if this member knows the time.
     pub(super) fn known_origin(&self, now: Nanos) -> Option<i64> {
         self.last.filter(|clock| now < clock.until).map(|clock| clock.origin_ms)
+    }
+
+    /// Returns what the own monotonic clock has gained on log time, once that is worth a correction of the leader's timers.
+    pub(super) fn take_gain(&mut self, now: Nanos) -> Option<Nanos> {
+        let origin = self.known_origin(now);
+        let gained_ms = self.gain_base.zip(origin).map_or(0, |(base, origin)| base - origin);
+        if !(1..GAIN_MS_MIN).contains(&gained_ms) {
+            self.gain_base = origin;
+        }
+        (gained_ms >= GAIN_MS_MIN).then(|| Nanos::from_millis(gained_ms.cast_unsigned()))
     }
 
     /// How far this member's system clock is ahead of the cluster's wall-clock time.
@@ -182,8 +196,11 @@ impl Clocks {
         let votes = self.votes(now, Bounds::exact(own.origin_ms), Sample::known_log_origin);
         match self.majority_bounds(&votes) {
             Some(bounds) => bounds.nearest(own.origin_ms),
-            // Too few have reported to move the time ahead, but any of them can hold it back.
-            None => votes.iter().fold(own.origin_ms, |origin, vote| origin.min(vote.latest)),
+            // Too few have reported to move the time ahead. But each peer that keeps it known can hold it back, also a learner.
+            None => {
+                let bounds = self.samples.recent(now).filter_map(|(_, sample)| sample.known_log_origin());
+                bounds.fold(own.origin_ms, |origin, bounds| origin.min(bounds.latest))
+            }
         }
     }
 
@@ -256,5 +273,7 @@ impl Clocks {
 
 /// System clocks that differ by no more than this agree.
 pub(super) const SKEW_MS_MAX: i64 = 1_000;
+/// Smaller gains of the monotonic clock add up before they are reported.
+const GAIN_MS_MIN: i64 = 10;
 /// Both clocks of a reading are rounded down. Without this margin, members would push each other's log time.
 const ROUNDING_MS: i64 = 1;

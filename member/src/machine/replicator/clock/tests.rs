@@ -213,6 +213,30 @@ fn time_without_a_quorum_counts_but_a_survivors_jump_does_not() {
 }
 
 #[test]
+fn a_learner_holds_back_the_fast_clock_of_the_only_voter_that_it_reaches() {
+    let mut cluster = Cluster::start(3, ended_at(NOON), &[NOON; 4]);
+    cluster.members[1..3].iter_mut().for_each(|member| member.is_connected = false);
+    for _ in 0..240 {
+        cluster.members[0].jump(25);
+        cluster.run(250);
+    }
+    assert!(cluster.time(0).unwrap().log_ms < NOON + 61_000, "the fast clock has gained 6 s");
+}
+
+#[test]
+fn small_gains_of_a_fast_clock_add_up() {
+    let mut cluster = Cluster::at_noon(3);
+    let mut gained = Nanos::ZERO;
+    for _ in 0..400 {
+        cluster.members[0].jump(5);
+        cluster.run(250);
+        let fast = &mut cluster.members[0];
+        gained = gained.after(fast.clocks.take_gain(fast.now).unwrap_or_default());
+    }
+    assert!((1_950..=2_000).contains(&gained.as_millis()), "{gained:?}");
+}
+
+#[test]
 fn a_single_member_is_its_own_majority() {
     let mut cluster = Cluster::at_noon(1);
     cluster.members[0].jump(HOUR);

@@ -23,7 +23,7 @@ use triune_member::{ClientStream, Pulse};
 
 use crate::client::{Client, User};
 use crate::connections::ConnectionLimit;
-use crate::http::Probes;
+use crate::probes::Probes;
 use crate::tls::{PortTls, common_name};
 
 /// A listening port with a connection limit.

@@ -50,6 +50,7 @@ mod local;
 pub mod login;
 pub mod metrics;
 pub mod outgoing;
+mod probes;
 mod protocol;
 pub mod requests;
 pub mod tls;

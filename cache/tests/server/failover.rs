@@ -37,7 +37,7 @@ fn a_lease_alone_does_not_let_a_leader_publish() {
     let mut cluster = Cluster::new();
     let [first, second, subscriber] = [0, 0, 1].map(|member| cluster.connect(member));
     cluster.check(subscriber, "SUBSCRIBE ch", "*3 $9 subscribe $2 ch :1");
-    cluster.holds_confirmations = true;
+    (cluster.holds_log, cluster.holds_confirmations) = (true, true);
     cluster.check(first, "PUBLISH ch x", "");
     cluster.check(second, "PUBLISH ch y", "");
     cluster.expect(subscriber, "");

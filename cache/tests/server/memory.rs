@@ -13,7 +13,7 @@ use triune_transport::Nanos;
 use crate::cluster::{Cluster, Conn, id};
 
 fn start(maxmemory: u64) -> Cluster {
-    Cluster::with(&Settings { maxmemory, ..Settings::default() })
+    Cluster::with(&Settings { maxmemory, request_limit: RequestLimit(512 << 20), ..Settings::default() })
 }
 
 impl Cluster {

@@ -16,8 +16,6 @@ use tonic::{Response, Status};
 use triune_listener::http::{ReservedBody, attach, client};
 use triune_member::{Reader, Reservation, ResponsePool, ResponseTooLarge};
 
-use super::port::PROTOCOL;
-
 /// Marks a request of the JSON gateway.
 #[derive(Clone, Copy)]
 pub(super) struct WantsJson;
@@ -44,7 +42,7 @@ struct Charged {
 
 /// The connection of a request with these extensions.
 pub(super) fn reader(pool: &ResponsePool, extensions: &Extensions) -> Reader {
-    pool.reader(PROTOCOL.name, client(extensions).map(|client| client.remote))
+    pool.reader(PORT, client(extensions).map(|client| client.remote))
 }
 
 impl Allowance {
@@ -162,6 +160,8 @@ fn too_many_unread() -> Status {
     Status::unavailable("etcdserver: too many unread responses on this connection")
 }
 
+/// The port's name in the pool, the log and the metrics.
+pub(super) const PORT: &str = "etcd";
 /// What a read reserves before it knows its size. A larger one asks the store twice.
 const FIRST_BYTES: usize = 256 << 10;
 /// A smaller response costs no more than the call's own state, which the limit on open calls bounds.

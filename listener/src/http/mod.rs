@@ -4,7 +4,6 @@
 
 mod access;
 mod audience;
-mod probes;
 mod reserved;
 
 use std::sync::Arc;
@@ -19,7 +18,6 @@ use tower_service::Service;
 
 pub use self::access::{Authorized, Visitor};
 pub use self::audience::{Audience, client, remote_ip};
-pub(crate) use self::probes::Probes;
 pub use self::reserved::{ReservedBody, attach};
 use crate::accept::Acceptor;
 use crate::client::Client;

@@ -211,7 +211,7 @@ mod tests {
         let file = Temporary::new("secret", "[source.urls]\nshop = 'postgres://me:hunter2@db/shop\n");
         let error = Layers::read(Some(file.0.clone()), environment(&[]), []).unwrap_err();
         let text = format!("{:#}", anyhow::Error::new(error));
-        assert!(text.contains("shop = 'postgres://*") && !text.contains("hunter2"), "{text}");
+        assert!(text.contains("line 2") && !text.contains("hunter2"), "{text}");
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
                 .count()
         };
         assert_eq!(defaults(Some(BUDGET_MIN)).len() + lowered_limits(BUDGET_MIN), SCALED.len() + 1);
-        assert_eq!(lowered_limits(MemoryBudget::AMPLE), 0);
+        assert_eq!(lowered_limits(MemoryBudget(16 << 30)), 0);
         assert_eq!(defaults(Some(MemoryBudget(16 << 30))), [("node.memory_budget", "16384MiB".to_owned())]);
     }
 }

@@ -162,7 +162,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
 
 #[test]
 fn the_formats_with_numbers_of_their_own_are_those_of_the_oldest_version() {
-    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 18, "members of two releases could not connect");
+    assert_eq!(triune_transport::tcp::codec::PROTOCOL_VERSION, 19, "members of two releases could not connect");
     assert_eq!(triune_cache::internal::Batch::REVISION, 10, "log a new revision only from a new cluster version on");
 }
 

@@ -468,6 +468,10 @@ impl Simulation {
                 {
                     self.input(index, Input::Durable(call, DurableResult::NotRun))
                 }
+                // As with `--consensus-read cache-lease`. `failover.rs` tests a read that takes time.
+                Effect::Durable(call, _, DurableRequest::Confirm) => {
+                    self.input(index, Input::Durable(call, DurableResult::Step(StepResult::Done)))
+                }
                 Effect::Durable(call, group, request) => {
                     self.groups[group.0 as usize].proposals.push(Entry::Request { boot, call, request })
                 }

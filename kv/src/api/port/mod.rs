@@ -50,4 +50,4 @@ fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &Etcd
     host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), limits, host.closing()));
 }
 
-pub(super) const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);
+pub(super) const PROTOCOL: Protocol = Protocol::http(super::response_memory::PORT, &["h2", "http/1.1"]);

@@ -1,3 +1,5 @@
+//! The rules of the pool, one in each test, and seeded reads.
+
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 

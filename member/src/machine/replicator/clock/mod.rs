@@ -27,6 +27,7 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use triune_transport::{Nanos, NodeId};
@@ -183,7 +184,7 @@ impl Clocks {
         });
 
         let readings = self.votes(now, log_ms, |sample| sample.report.log_ms.filter(|_| sample.report.is_known));
-        self.reached_ms = self.reached_ms.max(self.reached_by_majority(&readings).unwrap_or(0));
+        self.reached_ms = self.reached_ms.max(self.reached_by_majority(readings).unwrap_or(0));
     }
 
     /// Returns the origin of log time that is closest to this member's own, among those that a majority supports.
@@ -194,7 +195,7 @@ impl Clocks {
             return bounds.fold(own.origin_ms, |origin, bounds| origin.max(bounds.earliest));
         }
         let votes = self.votes(now, Bounds::exact(own.origin_ms), Sample::known_log_origin);
-        match self.majority_bounds(&votes) {
+        match self.majority_bounds(votes) {
             Some(bounds) => bounds.nearest(own.origin_ms),
             // Too few have reported to move the time ahead. But each peer that keeps it known can hold it back, also a learner.
             None => {
@@ -220,14 +221,14 @@ impl Clocks {
         // If the voters disagree, take the earliest clock: it is better that keys expire late than early. But ignore a
         // clock that is behind the log's last wall-clock time, because it must be wrong.
         let logged = origin(end.wall_time_ms(), now);
-        let plausible = walls.iter().copied().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
-        let day = self.choose_wall(&walls, plausible.unwrap_or(logged))?;
+        let plausible = walls.clone().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
+        let day = self.choose_wall(walls, plausible.unwrap_or(logged))?;
         // For a voter that has restarted, the wall-clock time is the only evidence of how long that took.
         let after_downtime = day.saturating_sub(end.wall_offset_ms).min(Time::MS_MAX);
 
         let own = self.last.map_or(after_downtime, |clock| clock.origin_ms);
         let vote = |sample: &Sample| Some(sample.log_origin().unwrap_or(Bounds::exact(after_downtime)));
-        let log = self.majority_bounds(&self.votes(now, Bounds::exact(own), vote))?.nearest(own);
+        let log = self.majority_bounds(self.votes(now, Bounds::exact(own), vote))?.nearest(own);
         let log = log.max(origin(self.stamp_ms.max(end.log_ms), now));
         Some((log, self.last.map_or(day - log, |clock| clock.wall_offset_ms)))
     }
@@ -236,38 +237,40 @@ impl Clocks {
     fn follow_walls(&self, now: Nanos, day: i64) -> i64 {
         let walls = self.votes(now, self.own_wall, |sample| sample.is_prompt().then(|| sample.wall_origin()));
         // A difference that is only rounding must not count as a step.
-        self.choose_wall(&walls, day).filter(|chosen| (chosen - day).abs() > ROUNDING_MS).unwrap_or(day)
+        self.choose_wall(walls, day).filter(|chosen| (chosen - day).abs() > ROUNDING_MS).unwrap_or(day)
     }
 
     /// Moves `day` into the range that a majority supports. If all of three or five have reported, that is the median. If
     /// two of three disagree, it reaches from one to the other. Returns `None` without the votes of a majority.
-    fn choose_wall(&self, walls: &[i64], day: i64) -> Option<i64> {
-        let earliest = self.reached_by_majority(walls)?;
-        let latest = walls[self.voters.len() / 2];
+    fn choose_wall(&self, walls: impl Iterator<Item = i64> + Clone, day: i64) -> Option<i64> {
+        let earliest = self.reached_by_majority(walls.clone())?;
+        let Reverse(latest) = self.reached_by_majority(walls.map(Reverse))?;
         let day = day.clamp(earliest, latest);
         // The own clock is preferred if it is close, because no network delays its readings.
         Some(if (self.own_wall - day).abs() <= SKEW_MS_MAX { self.own_wall } else { day })
     }
 
-    /// The sorted votes of the voters that have reported recently. This member's is `own`.
-    fn votes<T: Ord>(&self, now: Nanos, own: T, vote: impl Fn(&Sample) -> Option<T>) -> Vec<T> {
+    /// The votes of the voters that have reported recently. This member's is `own`.
+    fn votes<T: Clone>(
+        &self,
+        now: Nanos,
+        own: T,
+        vote: impl Fn(&Sample) -> Option<T> + Clone,
+    ) -> impl Iterator<Item = T> + Clone {
         let of_voters = self.samples.recent(now).filter(|(peer, _)| self.voters.contains(peer));
-        let mut votes = Vec::from_iter(of_voters.filter_map(|(_, sample)| vote(sample)));
-        votes.extend(self.voters.contains(&self.node).then_some(own));
-        votes.sort_unstable();
-        votes
+        of_voters.filter_map(move |(_, sample)| vote(sample)).chain(self.voters.contains(&self.node).then_some(own))
     }
 
-    /// The highest of the sorted `votes` that a majority is at or after.
-    fn reached_by_majority<T: Copy>(&self, votes: &[T]) -> Option<T> {
-        votes.iter().nth_back(self.voters.len() / 2).copied()
+    /// The highest of the few `votes` that a majority is at or after.
+    fn reached_by_majority<T: Ord>(&self, votes: impl Iterator<Item = T> + Clone) -> Option<T> {
+        let support = |vote: &T| votes.clone().filter(|other| other >= vote).count();
+        votes.clone().filter(|vote| support(vote) > self.voters.len() / 2).max()
     }
 
     /// Bounds on the highest origin that a majority is at or after.
-    fn majority_bounds(&self, votes: &[Bounds]) -> Option<Bounds> {
-        let mut latest = Vec::from_iter(votes.iter().map(|vote| vote.latest));
-        latest.sort_unstable();
-        Some(Bounds { earliest: self.reached_by_majority(votes)?.earliest, latest: self.reached_by_majority(&latest)? })
+    fn majority_bounds(&self, votes: impl Iterator<Item = Bounds> + Clone) -> Option<Bounds> {
+        let earliest = self.reached_by_majority(votes.clone().map(|vote| vote.earliest))?;
+        Some(Bounds { earliest, latest: self.reached_by_majority(votes.map(|vote| vote.latest))? })
     }
 }
 

@@ -29,8 +29,8 @@ pub(super) struct Sample {
     received_at: Nanos,
 }
 
-/// The range in which the origin of a clock is. They sort by `earliest`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The range in which the origin of a clock is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) earliest: i64,
     pub(super) latest: i64,
@@ -62,7 +62,7 @@ impl Samples {
     }
 
     /// The samples that count.
-    pub(super) fn recent(&self, now: Nanos) -> impl Iterator<Item = (NodeId, &Sample)> {
+    pub(super) fn recent(&self, now: Nanos) -> impl Iterator<Item = (NodeId, &Sample)> + Clone {
         let is_recent = move |asked_at| asked_at >= self.trusted_since && now.since(asked_at) < self.age_max;
         let samples = self.by_peer.iter().map(|(peer, sample)| (*peer, sample));
         samples.filter(move |(_, sample)| sample.report.echo.is_some_and(|echo| is_recent(Nanos(echo.sent_at_ns))))

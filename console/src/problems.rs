@@ -10,7 +10,7 @@ use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, S
 use triune_member::limits::memory;
 use triune_member::limits::{Level, Usage};
 use triune_member::recovery::archive::ClusterRole;
-use triune_member::recovery::{ARCHIVE_GAP, ArchiveStatus};
+use triune_member::recovery::{ARCHIVE_GAP, ARCHIVE_MISSING, ArchiveStatus};
 use triune_mq::internal::{BUCKET_FAILS, OBJECT_LOST};
 use triune_txn::source;
 
@@ -421,7 +421,8 @@ pub(crate) fn of_archive(name: &str, status: &ArchiveStatus) -> Vec<Problem> {
         let text = "--archive-recipient differs from the cluster's keys";
         problems.push(warning(name, Alert::SettingsDiffer, text, advice));
     }
-    if archive.age_ms > ARCHIVE_AGE_MS_MAX {
+    let is_missing = archive.error.as_ref().is_some_and(|error| error.contains(ARCHIVE_MISSING));
+    if is_missing || archive.age_ms > ARCHIVE_AGE_MS_MAX {
         let cause = archive.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
         let advice = format!("A restore would lose recent writes{cause}.");
         problems.push(warning(name, Alert::ArchiveBehind, "The archive is behind", &advice));

@@ -40,6 +40,13 @@ def test_the_data_of_several_members_needs_a_name(new_cluster, tmp_path):
     assert "--name" in result.stderr
 
 
+def test_the_parent_of_a_data_directory_does_not_become_a_new_cluster(new_cluster):
+    cluster = start_one(new_cluster)
+    cluster.stop("m0")
+    result = triune(cluster, "start", f"--data-dir={cluster.directory}", *port_flags(cluster), timeout=20)
+    assert f"did you mean --data-dir {cluster.data_dir(0)}?" in result.stderr
+
+
 def test_a_single_member_rejects_a_list_of_members_that_it_never_had(new_cluster, ports):
     cluster = start_one(new_cluster)
     cluster.stop("m0")

@@ -106,13 +106,14 @@ def test_an_issuers_groups_are_no_roles_by_accident_and_a_key_may_reuse_its_id(n
         ("[auth]\npassword = hunter2", "line 2"),
         ('[archive]\nurl = "https://key:hunter2@bucket/path"', "archive.url"),
         ('[node]\njoin = "host=db password = hunter2"', "node.join"),
+        ('[auth]\nroot_password_file = "hunter2"', "--root-password-file"),
         ('[node]\njoin = "ada:hunter2@db/shop"', "node.join"),
         ('[archive]\nurl = "/a"\nrecipients = "AGE-SECRET-KEY-1hunter2"', "archive."),
     ],
 )
 def test_an_error_in_the_configuration_quotes_no_password(cluster, tmp_path, text, expected):
     (tmp_path / "triune.toml").write_text(text)
-    result = triune(cluster, "start", "--config=triune.toml", cwd=tmp_path, timeout=20)
+    result = triune(cluster, "start", "--config=triune.toml", *port_flags(cluster), cwd=tmp_path, timeout=20)
     assert expected in result.stderr
     assert "hunter2" not in result.stderr
 

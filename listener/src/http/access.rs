@@ -82,7 +82,7 @@ impl Visitor {
 
 /// Whether a host needs no DNS, or is one that the operator has given to a member.
 fn is_known_host(logins: &Logins, host: &str) -> bool {
-    if host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+    if host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
         return true;
     }
     let topology = logins.member_client().topology();

@@ -22,6 +22,6 @@ pub mod restore;
 pub mod standby;
 mod start_error;
 
-pub use self::archiver::{ARCHIVE_GAP, ArchiveSettings, ArchiveStatus};
+pub use self::archiver::{ARCHIVE_GAP, ARCHIVE_MISSING, ArchiveSettings, ArchiveStatus};
 pub use self::directory::check_format;
 pub(crate) use self::start_error::StartError;

@@ -41,6 +41,9 @@ pub(crate) enum ConfigError {
     /// Name the member to start.
     #[error("{dir} has the data of the members {}, and none is named like this host; choose one with --name", names.join(", "))]
     NameNeeded { dir: &'static str, names: Vec<String> },
+    /// Name the directory of one member.
+    #[error("{dir} is not a member's data directory, but has some; did you mean --data-dir {dir}/{name}?")]
+    DataBelow { dir: String, name: String },
     /// Write the value as `--help` describes it.
     #[error("{key} ({origin}) has the wrong type; `triune start --help` describes its values")]
     BadForm { key: String, origin: Origin },

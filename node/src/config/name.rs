@@ -22,7 +22,12 @@ pub(super) fn default_name(layers: &Layers) -> Result<String, ConfigError> {
         return Ok(host);
     }
     if let Some(dir) = layers.find("node.data_dir") {
-        return Ok(FileDisk::peek_identity(Path::new(&dir.text)).map_or(host, |identity| identity.name));
+        let path = Path::new(&dir.text);
+        return match (FileDisk::peek_identity(path), members_in(path).first()) {
+            (Some(identity), _) => Ok(identity.name),
+            (None, Some(name)) => Err(ConfigError::DataBelow { dir: dir.text.clone(), name: name.clone() }),
+            (None, None) => Ok(host),
+        };
     }
     let names = members_in(Path::new(DATA_ROOT));
     match &names[..] {
@@ -46,7 +51,7 @@ fn members_in(root: &Path) -> Vec<String> {
     let names =
         entries.filter(|entry| has_data(&entry.path())).filter_map(|entry| entry.file_name().into_string().ok());
     // A volume's `lost+found` cannot be read either, but it is not a valid name.
-    let mut names = Vec::from_iter(names.filter(|name| parse_name(name).is_ok()));
+    let mut names = Vec::from_iter(names.filter(|name| parse_name(name).is_ok() && !name.starts_with(layout::RETIRED)));
     names.sort();
     names
 }

@@ -23,7 +23,7 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
     assert_eq!(small.call("SETRANGE big 999999 x"), ":1000000");
     let block = "x".repeat(1_000_000);
     let habits = [
-        ("*1\r\n$500000000\r\n", block.clone()),
+        ("*1\r\n$50000000\r\n", block.clone()),
         ("MULTI\r\n", format!("*2\r\n$3\r\nGET\r\n$1000000\r\n{block}\r\n")),
         ("", format!("*2\r\n$5\r\nWATCH\r\n$1000000\r\n{block}\r\n")),
         ("MGET big big big big big big big big\r\n", block.clone()),

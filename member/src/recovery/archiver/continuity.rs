@@ -62,7 +62,7 @@ impl ContinuedBucket {
 
     fn checked(&self) -> Result<&dyn ObjectStore, ObjectError> {
         if self.is_marked() && !self.has_archive()? {
-            Err(ObjectError::Failed(MISSING.into()))
+            Err(ObjectError::Failed(ARCHIVE_MISSING.into()))
         } else {
             Ok(&*self.store)
         }
@@ -103,5 +103,6 @@ impl ObjectStore for ContinuedBucket {
     }
 }
 
-const MISSING: &str = "this cluster has archived there before, but its archive is gone; mount the volume, or start a new \
+/// The cause of each failure while the archive is missing.
+pub const ARCHIVE_MISSING: &str = "this cluster has archived there before, but its archive is gone; mount the volume, or start a new \
     archive with another path in --archive";

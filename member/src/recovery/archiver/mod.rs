@@ -35,6 +35,7 @@ use triune_storage::bucket::{self, ObjectStore};
 use triune_storage::{Disk, DiskError, OpenMode, WalReader};
 use triune_transport::{Channel, ClusterId, Nanos, ServiceId};
 
+pub use self::continuity::ARCHIVE_MISSING;
 use self::continuity::ContinuedBucket;
 pub use self::coordinator::ARCHIVE_GAP;
 use self::coordinator::Coordinator;

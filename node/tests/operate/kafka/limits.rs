@@ -37,8 +37,11 @@ impl Member {
 
 #[test]
 fn one_client_cannot_exhaust_or_block_the_port() {
-    let member = &Member { cluster: super::start_single_member(), at: 0 };
+    // The port's share of this holds 16 responses of 16 MB.
+    let (cluster, _) = crate::redis::one_member(&["--limit-override=node.response_bytes_max=330MiB"]);
+    let member = &Member { cluster, at: 0 };
     let client = &mut member.connect();
+    client.create("t");
     metrics_follow_the_traffic(member, client);
     a_large_fetch_does_not_stay_in_memory(client);
     one_request_deletes_more_topics_than_one_entry_may(client);

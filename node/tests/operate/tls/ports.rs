@@ -44,9 +44,14 @@ async fn every_port_rejects_bad_clients_and_serves_others_during_a_stalled_hands
         stalled.set_nonblocking(false).unwrap();
         all_stalled.push(stalled);
 
-        let (foreign, expired) = (Some(Ca::new("theirs").client()), Some(ca.expired()));
-        for (leaf, alert) in [(None, "CertificateRequired"), (foreign, "UnknownCA"), (expired, "CertificateExpired")] {
-            assert_contains(ca.connect(&addr, leaf.as_ref(), &[]).ask(b"").unwrap_err().to_string(), alert);
+        for (leaf, alert) in [(Ca::new("theirs").client(), "UnknownCA"), (ca.expired(), "CertificateExpired")] {
+            assert_contains(ca.connect(&addr, Some(&leaf), &[]).ask(b"").unwrap_err().to_string(), alert);
+        }
+        let mut anonymous = ca.connect(&addr, None, &[]);
+        if request.starts_with(b"GET") {
+            assert_contains(anonymous.ask(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap(), "401 Unauthorized");
+        } else {
+            assert_contains(anonymous.ask(b"").unwrap_err().to_string(), "CertificateRequired");
         }
         let mut socket = plain(&addr);
         socket.write_all(request).unwrap();

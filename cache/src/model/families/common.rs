@@ -22,6 +22,11 @@ pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     Ok(keys)
 }
 
+/// Rejects a reply before it is built, if values of these lengths would make it too large.
+pub(super) fn check_lengths(out: &Writer<'_>, lengths: impl Iterator<Item = usize>) -> Result {
+    if lengths.sum::<usize>() > out.bytes_max { Err(Error::reply_too_large(out.bytes_max)) } else { Ok(()) }
+}
+
 /// Writes one value of a reply that began at `start`, unless the reply is too large. A request can name the same large
 /// value many times.
 pub(super) fn write_bounded(out: &mut Writer<'_>, start: usize, value: Option<&[u8]>) -> Result {

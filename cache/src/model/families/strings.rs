@@ -4,7 +4,7 @@
 //! Transactions across stores use it too, to evaluate a `SET` without running it.
 
 use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
-use super::common::write_bounded;
+use super::common::{check_lengths, write_bounded};
 use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
@@ -128,7 +128,14 @@ pub(crate) fn getex(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn mget(cx: &mut Context, keys: Args) -> Result {
     cx.out.array(keys.len());
     let start = cx.out.buffer.len();
-    for key in keys {
+    let mut is_measured = false;
+    for (done, key) in keys.iter().enumerate() {
+        // Only a large reply is worth a second lookup of its keys.
+        if !is_measured && cx.out.buffer.len() - start > 1 << 20 {
+            is_measured = true;
+            let rest = keys.iter().skip(done).filter_map(|key| cx.db.peek(key)?.string().ok());
+            check_lengths(&cx.out, rest.map(<[u8]>::len))?;
+        }
         // A value of another type counts as missing.
         write_bounded(&mut cx.out, start, cx.db.string(key).unwrap_or(None))?;
     }

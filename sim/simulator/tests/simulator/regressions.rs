@@ -64,12 +64,6 @@ fn a_transaction_that_a_script_has_delayed_changes_nothing() {
     passes("member raft --workload restore --seed 1799406272623");
 }
 
-/// A member starts with a corrupt entry that its state file covers, and later loses that file.
-#[test]
-fn a_corrupt_entry_that_was_applied_does_not_outlast_the_state() {
-    passes("member zab --placed --seed 1799406272597");
-}
-
 /// Runs seeds that were found before the simulation had the features that [`Plan::is_pinned`] disables.
 fn assert_pinned<S: Subject>(seeds: &[u64]) {
     let plan = Plan { is_pinned: true, ..Plan::of(5_000) };

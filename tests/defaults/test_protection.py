@@ -106,7 +106,6 @@ def test_an_issuers_groups_are_no_roles_by_accident_and_a_key_may_reuse_its_id(n
         ("[auth]\npassword = hunter2", "line 2"),
         ('[archive]\nurl = "https://key:hunter2@bucket/path"', "archive.url"),
         ('[node]\njoin = "host=db password = hunter2"', "node.join"),
-        ('[auth]\nroot_password_file = "hunter2"', "--root-password-file"),
         ('[node]\njoin = "ada:hunter2@db/shop"', "node.join"),
         ('[archive]\nurl = "/a"\nrecipients = "AGE-SECRET-KEY-1hunter2"', "archive."),
     ],

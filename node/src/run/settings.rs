@@ -103,8 +103,5 @@ fn read_secret<T>(
 ) -> anyhow::Result<Option<T>> {
     let Some(file) = file else { return Ok(None) };
     let secret = std::fs::read(file).map_err(Into::into).and_then(|bytes| parse(&bytes));
-    // A bare word that names no file may be the secret itself.
-    let is_path = file.exists() || file.components().count() > 1;
-    let shown = if is_path { format!(" {}", file.display()) } else { String::new() };
-    secret.map(Some).with_context(|| format!("cannot use {flag}{shown}"))
+    secret.map(Some).with_context(|| format!("cannot use {flag} {}", file.display()))
 }

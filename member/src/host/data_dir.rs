@@ -205,7 +205,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     Ok(identity)
 }
 
-/// Rejects a list of members for a cluster that has never had any of the others. Its one member would go on alone, while
+/// Rejects a list of members for a cluster that has never had any of the others. Its one member would continue alone, while
 /// the operator takes its data for replicated.
 pub(super) fn check_listed_peers(
     identity: &Identity,

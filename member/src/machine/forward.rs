@@ -25,6 +25,7 @@ use crate::version::ClusterVersion;
 
 /// A message from one member to another. The frame's header names the group that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a message is decoded and handled at once, and never stored")]
 pub(crate) enum Forward {
     /// Commands for the group's leader to log.
     Propose(Vec<Command>),

@@ -1,4 +1,4 @@
-//! One part of the pool: who holds how much of it, and who is next.
+//! One part of the pool: its use by each connection, and the waiting reads.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::Hash;

@@ -59,8 +59,9 @@ impl LocalConnection {
         replies: &mut Vec<Reply>,
         hang_up: impl Future<Output = ()>,
     ) -> io::Result<()> {
+        let mut unsent = commands;
         let send = async {
-            self.requests.write_all(commands).await?;
+            self.requests.write_all_buf(&mut unsent).await?;
             hang_up.await;
             self.has_hung_up = true;
             self.requests.shutdown().await
@@ -76,8 +77,11 @@ impl LocalConnection {
         tokio::select! {
             biased;
             never = send.then(|_| pending()) => never,
-            result = receive => result,
+            result = receive => result?,
         }
+        // A command that is too large gets its error early. The server would take the next pipeline for its rest.
+        let _closed = self.requests.write_all(unsent).await;
+        Ok(())
     }
 
     /// Whether the connection can run another pipeline. The server may have closed it while it was idle.

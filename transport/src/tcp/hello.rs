@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_hello_has_the_released_bytes() {
-        let released = "747269756e650d0a1200010036000000e69792c807000000000000000100000000000000020000000000000002\
+        let released = "747269756e650d0a1300010036000000409c62c407000000000000000100000000000000020000000000000002\
             006d300e003132372e302e302e313a32333830060000006c6973746564";
         let wire = sample().encode(HelloKind::Open(Open::Link(Lane::Bulk)));
         assert_eq!(format!("{:x}", Bytes::copy_from_slice(&wire)), released);

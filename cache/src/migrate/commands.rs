@@ -14,7 +14,7 @@ use super::values::{Destination, Values};
 use super::{Error, Sink, split};
 use crate::model::command::Command;
 use crate::model::number::parse_int;
-use crate::model::rdb::{Payload, Record};
+use crate::model::rdb::{Payload, Record, relabel_functions};
 
 pub(super) struct Translator {
     pub(super) databases: Databases,
@@ -67,6 +67,8 @@ impl Translator {
             // These commands change no key. `XCFGSET` and `XIDMPRECORD` only concern `XADD … IDMP`, whose options are
             // removed.
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"xcfgset" | b"xidmprecord", _) => {}
+            // It exempts a key from eviction, which an import does not copy.
+            (b"bless", _) => {}
             (b"select", [number]) => self.selected = database_number(number),
             // When a slot of a Redis Cluster moves, its old node removes the keys. The import from the new node may
             // have sent them here already, so following that removal would lose them.
@@ -195,7 +197,9 @@ fn function(action: &[u8], args: &[&[u8]], sink: &mut dyn Sink) -> Result<(), Er
     match (&*action.to_ascii_lowercase(), args) {
         (b"load", [.., code]) => sink.send(0, first_line(code), &[b"FUNCTION", b"LOAD", b"REPLACE", code]),
         (b"delete", [library]) => sink.send(0, library, &[b"FUNCTION", b"DELETE", library]),
-        (b"restore", [dump, ..]) => sink.send(0, b"FUNCTION RESTORE", &[b"FUNCTION", b"RESTORE", dump, b"REPLACE"]),
+        (b"restore", [dump, ..]) => {
+            sink.send(0, b"FUNCTION RESTORE", &[b"FUNCTION", b"RESTORE", &relabel_functions(dump), b"REPLACE"])
+        }
         _ => Ok(()),
     }
 }

@@ -21,7 +21,7 @@ use crate::model::databases::DATABASES;
 use crate::model::rdb::{FileReader, Record};
 use crate::model::resp::Reply;
 
-/// Copies the keys and functions of a Redis 5 to 8.8 or a Valkey up to 9.1.
+/// Copies the keys and functions of Redis 5 or later, or of Valkey.
 #[derive(Clone)]
 pub struct Import {
     /// Any member's plain Redis port.
@@ -328,7 +328,7 @@ fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
     while let Some(record) = reader.next()? {
         translator.record(record, &mut DryRun)?;
     }
-    Ok(())
+    Ok(reader.finish()?)
 }
 
 /// Checks that each database of the source has a destination. A snapshot can be read only once, so this stands in for a

@@ -5,7 +5,7 @@
 //! [`export`] writes an RDB file.
 //!
 //! ```text
-//! file, or a snapshot   ──► rdb/file.rs ──► values.rs ──┐
+//! file, or a snapshot   ──► rdb/file/   ──► values.rs ──┐
 //! the source's commands ──► replica.rs ──► commands.rs ─┴─► split.rs ──► pipeline.rs ──► Triune
 //!                                                                             └─ replies ─► losses.rs
 //! ```
@@ -43,7 +43,7 @@ pub use databases::Existing;
 pub use export::export;
 pub use import::{Import, Summary};
 
-pub use crate::model::rdb::{FileError, Product};
+pub use crate::model::rdb::{APPEND_ONLY, FileError, Product};
 
 /// What an import or an export reports while it runs.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub enum Event<'a> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The RDB file is corrupt, truncated or too new.
+    /// The RDB file is corrupt, is not a whole snapshot, or has something that cannot be read.
     #[error(transparent)]
     File(#[from] FileError),
     /// The export cannot write its file.

@@ -175,7 +175,7 @@ fn handshake(source: &Server, id: &str, offset: &str, stop: &AtomicBool) -> Resu
     link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
     // Without a version, Valkey chooses an old format and disconnects at the first field with a deadline. Redis
     // responds with an error.
-    link.try_call(&[b"REPLCONF", b"version", b"9.1.0"])?;
+    link.try_call(&[b"REPLCONF", b"version", b"9.2.0"])?;
     link.send(&[b"PSYNC", id.as_bytes(), offset.as_bytes()])?;
     let answer = next_line(&mut link, stop)?;
     Ok((link, answer))

@@ -46,8 +46,7 @@ impl Values {
     ) -> Result<(), Error> {
         let deadline = deadline_ms.map(|ms| self.expiry_pause.key(ms, 1));
         let value = match value {
-            // The deadlines of fields must go through the expiry pause, which a `RESTORE` would bypass.
-            Ok(value) if value.plain_bytes <= PART_BYTES && !value.is_string() && !value.has_field_deadlines() => {
+            Ok(value) if suits_restore(&value) => {
                 // For `RESTORE`, 0 means no deadline.
                 let deadline = deadline.as_deref().unwrap_or(b"0");
                 return to.send("RESTORE", &[deadline, &value.into_dump(), b"REPLACE", b"ABSTTL"]);
@@ -85,6 +84,11 @@ impl Values {
         }
         Ok(())
     }
+}
+
+/// The deadlines of fields must go through the expiry pause, which a `RESTORE` would bypass.
+fn suits_restore(value: &Payload) -> bool {
+    value.plain_bytes <= PART_BYTES && value.is_restorable() && !value.is_string() && !value.has_field_deadlines()
 }
 
 impl Destination<'_> {

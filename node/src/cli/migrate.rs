@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -162,7 +162,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
         tokio::task::spawn_blocking(follow).await?
     } else {
         let path = file.unwrap_or_default();
-        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        let file = open_snapshot(&path).with_context(|| format!("cannot import {}", path.display()))?;
         let result = import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event));
         (result, status)
     };
@@ -173,6 +173,16 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     print_line(&format!("imported {keys} keys{changes} in {:.1} s", began.elapsed().as_secs_f64()));
     ensure!(skipped == 0, "{skipped} keys are missing or incomplete; they are listed above");
     Ok(ExitCode::SUCCESS)
+}
+
+fn open_snapshot(path: &Path) -> anyhow::Result<File> {
+    let file = File::open(path)?;
+    let kind = file.metadata()?.file_type();
+    ensure!(!kind.is_dir(), "it is a directory; name the server's dump.rdb, or replicate from it with --follow");
+    ensure!(kind.is_file(), "an import reads it twice, so it must be a regular file");
+    // A replica can reuse a snapshot as the base of its append-only file. Only the name shows that.
+    ensure!(!path.to_string_lossy().ends_with(".base.rdb"), "it is {}", migrate::APPEND_ONLY);
+    Ok(file)
 }
 
 /// The first signal switches over. A later Ctrl-C aborts.
@@ -312,7 +322,7 @@ impl Status {
 }
 
 fn parse_databases(text: &str) -> Result<(u64, u8), &'static str> {
-    let numbers = text.split_once('=').and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
+    let numbers = text.split_once('=').and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
     numbers.ok_or("expected two database numbers, such as 0=1")
 }
 

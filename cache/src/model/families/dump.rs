@@ -7,7 +7,7 @@ use super::args::{exactly, int, leading};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::STRING_BYTES_MAX;
-use crate::model::rdb::{Decoder, Encoder, Limits, Target};
+use crate::model::rdb::{Decoder, Encoder, Limits, Packing, Target};
 use crate::model::resp::Writer;
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
@@ -54,7 +54,8 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let affordable = usize::try_from(cx.db.work_reserve() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits =
         Limits { string_bytes: STRING_BYTES_MAX.min(affordable), value_bytes: affordable.min(4 * STRING_BYTES_MAX) };
-    let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
+    let target = Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits, listpacks: Packing::Listpack };
+    let Ok(value) = payload.value(target) else {
         // The decoder does not say whether the payload is malformed or has hit a limit. So assume that it has expanded
         // 4096 times, up to the limit, and spend that work. The error names the work limit if it can be the cause.
         let may_be_too_large = affordable < 4 * STRING_BYTES_MAX && payload_bytes.saturating_mul(4096) > affordable;

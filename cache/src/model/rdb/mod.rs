@@ -1,7 +1,7 @@
 //! The payloads of `DUMP` and `FUNCTION DUMP`, in Redis' RDB format.
 //!
 //! This file has the numbers and strings that all types are made of. `values.rs`, `streams.rs` and `packed.rs` have the
-//! types, and `file.rs` whole RDB files.
+//! types, and `file/` whole RDB files.
 //!
 //! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
 //! trusts nothing. The encoder never compresses.
@@ -13,8 +13,9 @@ mod values;
 
 use std::borrow::Cow;
 
-pub use file::{FileError, Product};
-pub(crate) use file::{FileReader, FileWriter, Foreign, Payload, Record};
+pub use file::{APPEND_ONLY, FileError, Product};
+pub(crate) use file::{FileReader, FileWriter, Foreign, Payload, Record, relabel_functions};
+pub(crate) use packed::Packing;
 pub(crate) use values::{Limits, Target};
 
 /// Builds a payload.

@@ -9,8 +9,11 @@ use super::{Decoded, Decoder, Malformed, digits};
 
 /// Where the elements of a collection come from.
 #[derive(Clone, Copy)]
-pub(super) enum Packing {
+pub(crate) enum Packing {
     Listpack,
+    /// Also accepts what Redis 8.8 and 8.10 write: after an element of exactly 2¹⁴ - 1, 2²¹ - 1 or 2²⁸ - 1 bytes, their
+    /// trailer lacks its leading zero. Only an import uses it, because an old `RESTORE` in a log must keep its result.
+    ListpackOfRedis88,
     Ziplist,
     Integers,
 }
@@ -36,7 +39,7 @@ impl<'a> Packed<'a> {
         let first = u64::from(u32::from_le_bytes(*bytes.first_chunk().ok_or(Malformed)?));
         let framed = |header: usize| bytes.get(header..)?.strip_suffix(&[END]).filter(|_| first == bytes.len() as u64);
         let rest = match packing {
-            Packing::Listpack => framed(6),
+            Packing::Listpack | Packing::ListpackOfRedis88 => framed(6),
             Packing::Ziplist => framed(10),
             Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8)),
         };
@@ -51,7 +54,7 @@ impl<'a> Packed<'a> {
 
     pub(super) fn string(&mut self) -> Decoded<Cow<'a, [u8]>> {
         match self.packing {
-            Packing::Listpack => self.input.listpack_element(),
+            Packing::Listpack | Packing::ListpackOfRedis88 => self.input.listpack_element(self.packing),
             Packing::Ziplist => self.input.ziplist_element(),
             Packing::Integers => self.input.integer(self.width),
         }
@@ -63,7 +66,7 @@ impl<'a> Packed<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    fn listpack_element(&mut self) -> Decoded<Cow<'a, [u8]>> {
+    fn listpack_element(&mut self, packing: Packing) -> Decoded<Cow<'a, [u8]>> {
         let before = self.rest.len();
         let element = match self.byte()? {
             tag @ ..0x80 => digits(tag.into()),
@@ -81,7 +84,11 @@ impl<'a> Decoder<'a> {
             0xf4 => self.integer(8)?,
             _ => return Err(Malformed),
         };
-        self.bytes(trailer_bytes(before - self.rest.len()) as u64)?;
+        let size = before - self.rest.len();
+        let is_short = matches!(packing, Packing::ListpackOfRedis88)
+            && UNEVEN_LIMITS.contains(&size)
+            && self.peek() == Ok(0x7f);
+        self.bytes((trailer_bytes(size) - usize::from(is_short)) as u64)?;
         Ok(element)
     }
 
@@ -134,9 +141,12 @@ impl ListpackWriter {
     }
 }
 
-/// A listpack element ends with its own size, in groups of seven bits. The uneven limits are Redis'.
+/// A listpack element ends with its own size, in groups of seven bits.
 fn trailer_bytes(size: usize) -> usize {
-    1 + [128, 16_383, 2_097_151, 268_435_455].into_iter().filter(|limit| size >= *limit).count()
+    1 + [128].into_iter().chain(UNEVEN_LIMITS).filter(|limit| size >= *limit).count()
 }
 
+/// At these sizes, Redis' trailer is a byte longer than it needs to be.
+const UNEVEN_LIMITS: [usize; 3] = [SHORT_TRAILER_ELEMENT_BYTES_MIN, 2_097_151, 268_435_455];
+pub(super) const SHORT_TRAILER_ELEMENT_BYTES_MIN: usize = 16_383;
 const END: u8 = 0xff;

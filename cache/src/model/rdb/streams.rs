@@ -13,10 +13,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::packed::{ListpackWriter, Packed, Packing};
+use super::packed::{ListpackWriter, Packed};
 use super::values::Target;
 use super::values::tag::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
-use super::{Decoded, Decoder, Encoder, Limits, Malformed, narrow, require};
+use super::{Decoded, Decoder, Encoder, Malformed, narrow, require};
 use crate::model::keyspace::Keyspace;
 use crate::model::resp::{Parser, Protocol, Writer};
 use crate::model::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};
@@ -101,7 +101,7 @@ impl Decoder<'_> {
         let stream = &mut Edit::unrecorded(&mut value, target.hasher);
         for _ in 0..self.length()? {
             let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
-            read_node(stream, first, &self.string()?, target.limits)?;
+            read_node(stream, first, &self.string()?, target)?;
         }
         // Appending has counted the entries and recorded the last ID. The stored header must agree with that.
         let found = stream.header();
@@ -192,8 +192,9 @@ impl Decoder<'_> {
 }
 
 /// Appends the entries of one node that are not marked as deleted.
-fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], limits: Limits) -> Decoded {
-    let mut pack = Packed::open(bytes, Packing::Listpack)?;
+fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], target: Target<'_>) -> Decoded {
+    let Target { limits, listpacks, .. } = target;
+    let mut pack = Packed::open(bytes, listpacks)?;
     let _live = pack.int()?;
     let _deleted = pack.int()?;
     let shared_count = pack.int()?;

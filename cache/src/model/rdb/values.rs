@@ -27,6 +27,8 @@ pub(crate) struct Target<'a> {
     pub(crate) clocks: &'a Keyspace,
     pub(crate) hasher: Hasher,
     pub(crate) limits: Limits,
+    /// How listpacks are read.
+    pub(crate) listpacks: Packing,
 }
 
 impl Encoder {
@@ -110,7 +112,7 @@ impl Decoder<'_> {
             }
             VALKEY_EXPIRING_HASH if self.version == VALKEY_9 => return self.expiring_hash(tag, target),
             EXPIRING_HASH | EXPIRING_HASH_LISTPACK => return self.expiring_hash(tag, target),
-            SET_LISTPACK => ("set", Some(Packing::Listpack)),
+            SET_LISTPACK => ("set", Some(target.listpacks)),
             LIST => ("list", None),
             SET => ("set", None),
             HASH => ("hash", None),
@@ -119,9 +121,9 @@ impl Decoder<'_> {
             ZSET_ZIPLIST => ("zset", Some(Packing::Ziplist)),
             HASH_ZIPLIST => ("hash", Some(Packing::Ziplist)),
             LIST_ZIPLISTS => ("list", Some(Packing::Ziplist)),
-            HASH_LISTPACK => ("hash", Some(Packing::Listpack)),
-            ZSET_LISTPACK => ("zset", Some(Packing::Listpack)),
-            LIST_LISTPACKS => ("list", Some(Packing::Listpack)),
+            HASH_LISTPACK => ("hash", Some(target.listpacks)),
+            ZSET_LISTPACK => ("zset", Some(target.listpacks)),
+            LIST_LISTPACKS => ("list", Some(target.listpacks)),
             _ => return Err(Malformed),
         };
         // A plain collection is a count of elements, and a packed list a count of nodes. Any other is one packed
@@ -146,7 +148,7 @@ impl Decoder<'_> {
 
     /// Reads a hash whose fields can have deadlines, which are wall-clock times. Fields that have expired are kept. The
     /// keyspace hides them, and removes them later.
-    fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
+    fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits, listpacks }: Target<'_>) -> Decoded<Value> {
         let mut value = Hash::empty();
         let hash = &mut Edit::unrecorded(Hash::of_mut(&mut value).ok_or(Malformed)?, hasher);
         let mut add = |name: &[u8], text: &[u8], wall_time_ms: Option<i64>| {
@@ -172,7 +174,7 @@ impl Decoder<'_> {
             // The first number should be the earliest deadline, but Redis 8.8 does not keep it up to date.
             self.array::<8>()?;
             let bytes = self.string()?;
-            let mut packed = Packed::open(&bytes, Packing::Listpack)?;
+            let mut packed = Packed::open(&bytes, listpacks)?;
             while !packed.is_empty() {
                 add(&packed.string()?, &packed.string()?, Some(packed.int()?).filter(|ms| *ms != 0))?;
             }
@@ -257,6 +259,7 @@ mod tests {
             clocks: &Keyspace::new(1),
             hasher: Hasher(1),
             limits,
+            listpacks: Packing::Listpack,
         })
     }
 

@@ -7,12 +7,22 @@
 //!
 //! An import reads with [`FileReader`], and an export writes with [`FileWriter`].
 //! Memory grows with the bytes read, never with a length that the file announces.
+//!
+//! The version in the header only tells Redis' types from Valkey's. Both raise it for each new type or opcode, which
+//! most files lack. So a file fails at the first thing in it that is unknown, and never at its version.
 
-use std::io::{self, BufRead};
+mod templates;
+mod writer;
 
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Read as _};
+
+pub(crate) use self::writer::FileWriter;
+pub use self::writer::Product;
+use super::packed::{Packing, SHORT_TRAILER_ELEMENT_BYTES_MIN};
 use super::values::tag::*;
 use super::values::{Limits, Target};
-use super::{Decoder, Encoder, REDIS_7_0, REDIS_7_4, REDIS_8_8, VALKEY_9, crc64};
+use super::{Decoder, Encoder, REDIS_8_8, VALKEY_9, crc64};
 use crate::model::hash::Hasher;
 use crate::model::keyspace::Keyspace;
 use crate::model::value::Value;
@@ -32,6 +42,8 @@ pub(crate) struct FileReader<R> {
     database: u64,
     /// The key whose value is being read.
     key: Option<Vec<u8>>,
+    /// The field names that hashes share, by the ID of their template.
+    templates: BTreeMap<u64, Vec<Vec<u8>>>,
     /// The field `repl-stream-db`. If a Redis primary has sent this file to a replica, the commands that follow it
     /// begin in this database.
     pub(crate) stream_database: u64,
@@ -67,26 +79,8 @@ pub struct FileError {
     pub offset: u64,
     /// The key whose value was being read.
     pub key: Option<Vec<u8>>,
-    /// Has the kind `InvalidData` or `UnexpectedEof` if the file is corrupt or of an unknown version.
+    /// Has the kind `InvalidData` or `UnexpectedEof` if the file is corrupt, or is not a whole snapshot.
     pub cause: io::Error,
-}
-
-/// The product that is to load a file. The two store the deadlines of hash fields differently.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Product {
-    /// Redis 7.0 or later, and 7.4 or later if a hash field has a deadline.
-    Redis,
-    /// Any Valkey, and 9.0 or later if a hash field has a deadline.
-    Valkey,
-}
-
-/// Encodes a file in the oldest format that can hold its keys.
-pub(crate) struct FileWriter {
-    product: Product,
-    /// The header names the format, which is known only at the end, and the checksum covers the header. So these are
-    /// the checksums for both cases: with `HEADER`, and with the newer header that field deadlines need.
-    checksums: [u64; 2],
-    has_field_deadlines: bool,
 }
 
 impl<R: BufRead> FileReader<R> {
@@ -99,6 +93,22 @@ impl<R: BufRead> FileReader<R> {
     /// Returns the next record, or `None` after the last one if the checksum is right.
     pub(crate) fn next(&mut self) -> Result<Option<Record>, FileError> {
         self.record().map_err(|cause| self.error(cause))
+    }
+
+    /// Fails if the input has more after the last record. An append-only file can begin as a snapshot, and go on with
+    /// the later commands.
+    pub(crate) fn finish(mut self) -> Result<(), FileError> {
+        let mut rest = Vec::new();
+        let read = self.input.by_ref().take(EOF_MARKER_BYTES as u64 + 1).read_to_end(&mut rest);
+        read.map_err(|cause| self.error(cause))?;
+        // `redis-cli --rdb -` leaves the marker that ends a diskless transfer.
+        let is_marker = rest.len() == EOF_MARKER_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
+        match rest.first() {
+            None => Ok(()),
+            Some(_) if is_marker => Ok(()),
+            Some(b'*' | b'#') => Err(self.error(append_only())),
+            Some(_) => Err(self.error(invalid("it has more data after its end; import each RDB file by itself"))),
+        }
     }
 
     pub(crate) fn offset(&self) -> u64 {
@@ -115,6 +125,7 @@ impl<R: BufRead> FileReader<R> {
             inflation: 0,
             database: 0,
             key: None,
+            templates: BTreeMap::new(),
             stream_database: 0,
         }
     }
@@ -127,13 +138,21 @@ impl<R: BufRead> FileReader<R> {
         let header = self.array::<9>()?;
         let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
         let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        self.version = version.ok_or_else(|| invalid("it does not begin with REDIS or VALKEY"))?;
-        match self.version {
-            FIRST_WITH_CHECKSUM..=REDIS_8_8 | VALKEY_9 => Ok(()),
-            other => {
-                Err(invalid(format!("format {other} is unknown; the newest are those of Redis 8.8 and Valkey 9.1")))
+        self.version = match (version, header) {
+            (Some(..FIRST_WITH_CHECKSUM), _) => return Err(outdated("it has the format of Redis 2.4 or earlier")),
+            (Some(version), _) => version,
+            // A command, a comment, or the first line of a manifest.
+            (None, [b'*' | b'#', ..] | [b'f', b'i', b'l', b'e', b' ', ..]) => return Err(append_only()),
+            (None, [b'V', b'C', b'S', ..]) => {
+                return Err(invalid("Valkey has compressed all of it; set its rdbcompression to yes, and run SAVE"));
             }
-        }
+            (None, _) => return Err(invalid("it does not begin with REDIS or VALKEY")),
+        };
+        Ok(())
+    }
+
+    const fn is_valkey(&self) -> bool {
+        self.version >= VALKEY_9
     }
 
     /// Reads opcodes until they yield a key or a library.
@@ -149,11 +168,26 @@ impl<R: BufRead> FileReader<R> {
                 DEADLINE_S => deadline_ms = Some(i64::from(i32::from_le_bytes(self.array()?)) * 1000),
                 DATABASE => self.database = self.length()?,
                 FUNCTIONS => return Ok(Some(Record::Functions(self.text()?))),
-                FIELD => {
-                    if let (b"repl-stream-db", number) = (&*self.text()?, self.text()?) {
-                        self.stream_database = crate::parse_int(&number).unwrap_or(0).max(0).cast_unsigned();
+                FIELD => match (&*self.text()?, &*self.text()?) {
+                    (b"repl-stream-db", number) => {
+                        self.stream_database = crate::parse_int(number).unwrap_or(0).max(0).cast_unsigned();
+                    }
+                    // The later commands follow in this file, or in other files of its directory.
+                    (b"aof-base" | b"aof-preamble", b"1") => return Err(append_only()),
+                    _ => {}
+                },
+                HASH_TEMPLATE if !self.is_valkey() => self.template()?,
+                KEY_METADATA if !self.is_valkey() => {
+                    for _class in 0..self.length()? {
+                        self.skip("4")?;
+                        self.skip_module()?;
                     }
                 }
+                VALKEY_SLOT_IMPORT if self.is_valkey() => {
+                    return Err(invalid("it was saved during a slot migration; save it again when that has ended"));
+                }
+                NO_EVICTION if !self.is_valkey() => {}
+                PRERELEASE_FUNCTIONS => return Err(outdated("it has functions of a release candidate of Redis 7.0")),
                 FREQUENCY => self.skip("1")?,
                 IDLE_TIME => self.skip("n")?,
                 TABLE_SIZES => self.skip("nn")?,
@@ -186,7 +220,7 @@ impl<R: BufRead> FileReader<R> {
     fn value(&mut self, tag: u8) -> io::Result<Result<Payload, Foreign>> {
         let start = self.taken.len();
         self.inflation = 0;
-        match (tag, self.version == VALKEY_9) {
+        match (tag, self.is_valkey()) {
             (STRING | SET_INTEGERS | ZSET_ZIPLIST | HASH_ZIPLIST | HASH_LISTPACK | ZSET_LISTPACK | SET_LISTPACK, _) => {
                 self.skip("s")?;
             }
@@ -212,7 +246,39 @@ impl<R: BufRead> FileReader<R> {
                 self.skip_array()?;
                 return Ok(Err("Triune does not have arrays".into()));
             }
-            _ => return Err(invalid(format!("type {tag} is unknown"))),
+            (BITMAP, false) => {
+                self.skip("ns")?;
+                return Ok(Err("Triune does not have Roaring bitmaps, only those in strings".into()));
+            }
+            (EXPIRING_SET_LISTPACK, false) => {
+                self.skip("8s")?;
+                return Ok(Err(EXPIRING_MEMBERS.into()));
+            }
+            (EXPIRING_SET, false) => {
+                self.skip("8")?;
+                self.skip_many("ns")?;
+                return Ok(Err(EXPIRING_MEMBERS.into()));
+            }
+            (VALKEY_PATH_HASH, true) => {
+                for _path in 0..self.length()? {
+                    self.skip("s")?;
+                    self.skip_many("ss")?;
+                }
+                return Ok(Err("Triune does not have path hashes".into()));
+            }
+            (templates::FIRST_TYPE..=templates::LAST_TYPE, false) => return self.templated_hash(tag).map(Ok),
+            (ZSET_WITH_TEXT_SCORES | HASH_ZIPMAP | LIST_ZIPLIST, _) => {
+                return Err(outdated("the value has an encoding from before Redis 4"));
+            }
+            (PRERELEASE_EXPIRING_HASH | PRERELEASE_EXPIRING_HASH_LISTPACK, false) => {
+                return Err(outdated("the value has an encoding of a release candidate of Redis 7.4"));
+            }
+            _ => {
+                return Err(invalid(format!(
+                    "the type or opcode {tag} is unknown, so the file is corrupt or uses a feature that is newer than \
+                     this release of Triune"
+                )));
+            }
         }
         let body = [&[tag], self.taken.split_at(start).1].concat();
         Ok(Ok(Payload { version: self.version, plain_bytes: body.len() + self.inflation, body }))
@@ -365,9 +431,14 @@ impl Payload {
         FileReader::new(body, u16::from_le_bytes([*low, *high])).value(*tag).map_err(|error| error.to_string())?
     }
 
+    /// Whether `RESTORE` can decode the value. See [`Packing::ListpackOfRedis88`].
+    pub(crate) const fn is_restorable(&self) -> bool {
+        !matches!(self.version, REDIS_8_8..=REDIS_8_10) || self.plain_bytes < SHORT_TRAILER_ELEMENT_BYTES_MIN
+    }
+
     /// Returns the argument for `RESTORE`.
     pub(crate) fn into_dump(mut self) -> Vec<u8> {
-        self.body.extend(self.version.to_le_bytes());
+        self.body.extend(self.known_version().to_le_bytes());
         self.body.extend(crc64(0, &self.body).to_le_bytes());
         self.body
     }
@@ -387,84 +458,22 @@ impl Payload {
         // 256 times the size, but above 1 GiB only 4 times.
         let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
         let bytes = bytes.saturating_add(1 << 16);
-        let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
+        let limits = Limits { string_bytes: bytes, value_bytes: bytes };
+        let target = Target { clocks, hasher, limits, listpacks: Packing::ListpackOfRedis88 };
         // `value` sets `capacity` from the limits.
-        Decoder { rest: &self.body, capacity: 0, version: self.version }.value(target).ok()
+        Decoder { rest: &self.body, capacity: 0, version: self.known_version() }.value(target).ok()
+    }
+
+    /// The newest version of the same product that the decoder knows. It has all the types that a payload can have.
+    fn known_version(&self) -> u16 {
+        if self.version >= VALKEY_9 { VALKEY_9 } else { self.version.min(REDIS_8_8) }
     }
 }
 
-impl FileWriter {
-    /// The first bytes of a file. The caller replaces them at the end with those that [`Self::finish`] returns.
-    pub(crate) const HEADER: &[u8; 9] = b"REDIS0010";
-
-    pub(crate) fn new(product: Product) -> Self {
-        let checksums = [Self::HEADER, product.header()].map(|header| crc64(0, header));
-        Self { product, checksums, has_field_deadlines: false }
-    }
-
-    /// Encodes the reply of `FUNCTION DUMP`.
-    pub(crate) fn functions(&mut self, dump: &[u8]) -> Option<Vec<u8>> {
-        Some(self.sum(Encoder { bytes: Decoder::open(dump)?.rest.to_vec(), ..Encoder::default() }))
-    }
-
-    pub(crate) fn database(&mut self, number: u8) -> Vec<u8> {
-        self.sum(Encoder { bytes: vec![DATABASE, number], ..Encoder::default() })
-    }
-
-    /// Encodes a key. Returns `None` if `dump` is not a reply of Triune's `DUMP`.
-    pub(crate) fn key(&mut self, name: &[u8], deadline_ms: Option<i64>, dump: &[u8]) -> Option<Vec<u8>> {
-        let mut value = Decoder::open(dump).filter(|value| matches!(value.version, REDIS_7_0 | REDIS_7_4))?;
-        let tag = value.byte().ok()?;
-        let mut out = Encoder::default();
-        if let Some(deadline_ms) = deadline_ms {
-            out.byte(DEADLINE_MS);
-            out.bytes.extend(deadline_ms.to_le_bytes());
-        }
-        self.has_field_deadlines |= tag == EXPIRING_HASH;
-        // `DUMP` has Redis' form of a hash with deadlines. Valkey puts each deadline after its field, with -1 for none.
-        let converts = tag == EXPIRING_HASH && self.product == Product::Valkey;
-        out.byte(if converts { VALKEY_EXPIRING_HASH } else { tag });
-        out.string(name);
-        if converts {
-            let base_ms = u64::from_le_bytes(value.array().ok()?);
-            let count = value.length().ok()?;
-            out.length(count);
-            for _ in 0..count {
-                // Redis writes 0 for no deadline, and otherwise 1 more than the distance from `base_ms`.
-                let after_ms = value.length().ok()?.checked_sub(1);
-                out.string(&value.string().ok()?);
-                out.string(&value.string().ok()?);
-                out.bytes.extend(after_ms.map_or(u64::MAX, |ms| base_ms.saturating_add(ms)).to_le_bytes());
-            }
-        } else {
-            out.bytes.extend_from_slice(value.rest);
-        }
-        Some(self.sum(out))
-    }
-
-    /// Returns the file's last bytes, and its header.
-    pub(crate) fn finish(self) -> (Vec<u8>, &'static [u8; 9]) {
-        let [old, new] = self.checksums;
-        let (checksum, header) =
-            if self.has_field_deadlines { (new, self.product.header()) } else { (old, Self::HEADER) };
-        ([&[END][..], &crc64(checksum, &[END]).to_le_bytes()].concat(), header)
-    }
-
-    /// Adds the bytes to both checksums, and returns them.
-    fn sum(&mut self, Encoder { bytes, .. }: Encoder) -> Vec<u8> {
-        self.checksums = self.checksums.map(|checksum| crc64(checksum, &bytes));
-        bytes
-    }
-}
-
-impl Product {
-    /// The header of a file with deadlines of hash fields.
-    fn header(self) -> &'static [u8; 9] {
-        match self {
-            Self::Redis => b"REDIS0012",
-            Self::Valkey => b"VALKEY080",
-        }
-    }
+/// Gives the argument of a `FUNCTION RESTORE` a version that Triune accepts. Its body is the same in all versions.
+pub(crate) fn relabel_functions(dump: &[u8]) -> Vec<u8> {
+    let body = dump.split_last_chunk::<10>().map_or(dump, |(body, _version_and_checksum)| body);
+    Encoder { bytes: body.to_vec(), ..Encoder::default() }.finish()
 }
 
 /// A module's ID is nine characters of six bits, and ten bits of version.
@@ -481,16 +490,45 @@ fn invalid(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.into())
 }
 
+fn outdated(what: &str) -> io::Error {
+    invalid(format!("{what}; load the file with a current Redis, run SAVE, and import the result"))
+}
+
+fn append_only() -> io::Error {
+    invalid(format!("it is {APPEND_ONLY}"))
+}
+
+/// Says why an append-only file is not imported, and what to do.
+pub const APPEND_ONLY: &str = "part of an append-only file, whose later commands an import would miss; run SAVE on the \
+    server and import its dump.rdb, or replicate from it with --follow";
+const EXPIRING_MEMBERS: &str = "Triune does not have sets whose members expire";
+const EOF_MARKER_BYTES: usize = 40;
+
 /// The format of Redis 2.6.
 const FIRST_WITH_CHECKSUM: u16 = 5;
+const REDIS_8_10: u16 = 15;
 
-// The types that only a file has.
+// The types that cannot be imported.
+const ZSET_WITH_TEXT_SCORES: u8 = 3;
 const MODULE: u8 = 7;
+const HASH_ZIPMAP: u8 = 9;
+const LIST_ZIPLIST: u8 = 10;
+const PRERELEASE_EXPIRING_HASH: u8 = 22;
+const PRERELEASE_EXPIRING_HASH_LISTPACK: u8 = 23;
+const VALKEY_PATH_HASH: u8 = 23;
 const ARRAY: u8 = 28;
+const BITMAP: u8 = 33;
+const EXPIRING_SET_LISTPACK: u8 = 34;
+const EXPIRING_SET: u8 = 35;
 
 // The opcodes.
+const NO_EVICTION: u8 = 241;
+const HASH_TEMPLATE: u8 = 242;
+const KEY_METADATA: u8 = 243;
+const VALKEY_SLOT_IMPORT: u8 = 243;
 const SLOT_SIZES: u8 = 244;
 const FUNCTIONS: u8 = 245;
+const PRERELEASE_FUNCTIONS: u8 = 246;
 const MODULE_STATE: u8 = 247;
 const IDLE_TIME: u8 = 248;
 const FREQUENCY: u8 = 249;

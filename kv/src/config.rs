@@ -4,7 +4,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, positive, positive_size, shared, size};
+use triune_member::settings::{
+    Invalid, Parsed, duration, duration_from_1s, keyword, number, positive, positive_size, shared, size,
+};
 
 use crate::store::compactor::CompactionPolicy;
 
@@ -95,15 +97,12 @@ fn request_size(text: &str) -> Parsed<usize> {
 }
 
 fn compaction_mode(text: &str) -> Parsed<CompactionMode> {
-    match text {
-        "periodic" => Ok(CompactionMode::Periodic),
-        "revision" => Ok(CompactionMode::Revision),
-        _ => Err("periodic or revision"),
-    }
+    let modes = [("periodic", CompactionMode::Periodic), ("revision", CompactionMode::Revision)];
+    keyword(text, &modes).ok_or("periodic or revision")
 }
 
 fn retention(text: &str) -> Parsed<Retention> {
-    text.parse().map(Retention::Revisions).or_else(|_| duration(text).map(Retention::Time))
+    number(text).map(Retention::Revisions).or_else(|_| duration(text).map(Retention::Time))
 }
 
 const REQUEST_BYTES: RangeInclusive<usize> = 1024..=64 << 20;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rustls::{ClientConfig, ClientConnection};
 use triune_transport::tcp::server_name;
+use triune_transport::tls_errors::explain;
 
 use crate::handshake_failed;
 use crate::http::HANDSHAKE_TIMEOUT;
@@ -71,7 +72,7 @@ impl Stream {
 impl Read for Stream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match &mut self.session {
-            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).read(buffer),
+            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).read(buffer).map_err(explain),
             None => self.socket.read(buffer),
         }
     }
@@ -80,14 +81,14 @@ impl Read for Stream {
 impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.session {
-            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).write(bytes),
+            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).write(bytes).map_err(explain),
             None => self.socket.write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match &mut self.session {
-            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).flush(),
+            Some(session) => rustls::Stream::new(&mut **session, &mut self.socket).flush().map_err(explain),
             None => Ok(()),
         }
     }

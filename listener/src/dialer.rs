@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use triune_transport::tcp::Stream;
+use triune_transport::tls_errors::Explained;
 
 /// Opens connections to one endpoint, by default for HTTP/2.
 #[derive(Clone, Debug)]
@@ -75,10 +76,13 @@ impl Dialer {
 
 /// Adds advice to the error of a TLS handshake.
 pub fn handshake_failed(error: io::Error) -> io::Error {
-    let advice = match error.get_ref().and_then(|error| error.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(_)) => "check --cacert and the server's certificate",
-        Some(rustls::Error::AlertReceived(_)) => "check the port, --cert and --key",
-        _ => "check that this port uses TLS",
+    let reason = match Explained::find(&error) {
+        Some(explained @ Explained(rustls::Error::InvalidCertificate(_))) => {
+            format!("{explained} (the server's certificate, checked with --cacert)")
+        }
+        Some(explained @ Explained(rustls::Error::AlertReceived(_))) => format!("{explained} (see --cert and --key)"),
+        Some(explained) => explained.to_string(),
+        None => format!("{error}; check that this port uses TLS"),
     };
-    io::Error::new(io::ErrorKind::InvalidData, format!("TLS handshake failed: {error}; {advice}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("TLS handshake failed: {reason}"))
 }

@@ -77,6 +77,7 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const EXPECTED: &str = "host:port";
+        let text = text.trim();
         let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
         let bracketed = host.starts_with('[') && host.ends_with(']');
         let named = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));

@@ -22,7 +22,7 @@ pub enum ExchangeError {
     #[error(transparent)]
     Connect(io::Error),
     /// Nothing was sent, because the handshake failed.
-    #[error("TLS failed; check the CA")]
+    #[error("the TLS handshake failed")]
     Tls(#[source] io::Error),
     /// The server may have received the request.
     #[error(transparent)]

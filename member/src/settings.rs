@@ -202,31 +202,53 @@ impl Text {
     }
 }
 
-/// Parses `true` or `false`.
+/// Finds a word among `choices`, in any case.
+pub fn keyword<T: Copy>(text: &str, choices: &[(&str, T)]) -> Option<T> {
+    choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text.trim())).map(|(_, value)| *value)
+}
+
+/// Splits a comma-separated list, without the white space around its items and without empty ones.
+pub fn list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Splits `name=value`, without the white space around either.
+pub fn pair(text: &str) -> Option<(&str, &str)> {
+    text.split_once('=').map(|(name, value)| (name.trim(), value.trim()))
+}
+
+/// Parses `true` or `false`, or their spellings in the settings of Redis, PostgreSQL and etcd.
 pub fn boolean(text: &str) -> Parsed<bool> {
-    text.parse().or(Err("true or false"))
+    let spellings = [("true", "false"), ("yes", "no"), ("on", "off"), ("1", "0")];
+    spellings.iter().find_map(|(yes, no)| keyword(text, &[(yes, true), (no, false)])).ok_or("true or false")
 }
 
 /// Parses a non-negative integer.
 pub fn number<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
-    text.parse::<u64>().or(Err("a non-negative integer"))?.try_into().or(Err("a smaller number"))
+    text.trim().parse::<u64>().or(Err("a non-negative integer"))?.try_into().or(Err("a smaller number"))
 }
 
 /// Parses a positive integer.
 pub fn positive<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
-    if matches!(text.parse::<u64>(), Ok(1..)) { number(text) } else { Err("a positive integer") }
+    if matches!(number::<u64>(text), Ok(1..)) { number(text) } else { Err("a positive integer") }
 }
 
-/// Parses a number of bytes with an optional suffix KiB, MiB or GiB.
+/// Parses a number of bytes with an optional binary unit, such as `MiB` or Kubernetes' `Mi`, in any case.
 pub fn size(text: &str) -> Parsed<u64> {
-    const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB or 2GiB, with no unit but KiB, MiB or GiB";
+    const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB, 2GiB or 1TiB";
+    let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let shift = match unit.trim() {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
+    let unit = unit.trim_start().to_ascii_lowercase();
+    let shift = match unit.strip_suffix('b').unwrap_or(&unit) {
+        "" => 0,
+        "ki" => 10,
+        "mi" => 20,
+        "gi" => 30,
+        "ti" => 40,
+        "k" | "m" | "g" | "t" => {
+            return Err("KiB, MiB, GiB or TiB as the unit, because one such as GB or G can count in 1000s or in 1024s");
+        }
         _ => return Err(EXPECTED),
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
@@ -246,14 +268,17 @@ pub fn positive_size(text: &str) -> Parsed<u64> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
 }
 
-/// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`. A day has 24 hours. Months and years are
-/// rejected, because their length varies.
+/// Parses a duration with a unit in any case, such as `500ms` or `1h30m`, or `0`. A day has 24 hours. Months and years
+/// are rejected, because their length varies.
 pub fn duration(text: &str) -> Parsed<Duration> {
-    if text == "0" {
+    if text.trim() == "0" {
         return Ok(Duration::ZERO);
     }
+    if text.split(|c: char| !c.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return Err("m as the unit of minutes, because M can also mean months");
+    }
     let parsed = SpanParser::new()
-        .parse_span(text)
+        .parse_span(text.trim().to_ascii_lowercase())
         .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
         .and_then(Duration::try_from);
     let is_in_range = |time: &Duration| time.is_zero() || (Duration::from_millis(1)..=DURATION_MAX).contains(time);
@@ -297,8 +322,27 @@ mod tests {
 
     #[test]
     fn months_and_years_are_not_units() {
-        for text in ["1M", "1mo", "1y"] {
+        for text in ["1mo", "1y", "1Y"] {
             assert_eq!(duration(text), Err(DURATION_EXPECTED), "{text}");
+        }
+        assert!(duration("1M").unwrap_err().contains("M can also mean months"));
+    }
+
+    #[test]
+    fn a_value_is_read_as_people_type_it() {
+        for (typed, clean) in [("2TiB", "2048GiB"), ("8Gi", "8GiB"), ("64mib", "64MiB"), (" 1 KiB\r", "1024")] {
+            assert_eq!(size(typed).unwrap(), size(clean).unwrap(), "{typed}");
+        }
+        for (typed, clean) in [("30D", "30d"), ("500MS", "500ms"), (" 1H 30MIN ", "90m"), ("0 ", "0")] {
+            assert_eq!(duration(typed).unwrap(), duration(clean).unwrap(), "{typed}");
+        }
+        assert_eq!(
+            ["False", "TRUE ", "no", "on", "0"].map(|text| boolean(text).unwrap()),
+            [false, true, false, true, false]
+        );
+        assert_eq!(Vec::from_iter(list(" a, b ,,c,")), ["a", "b", "c"]);
+        for text in ["8GB", "8g", "500M"] {
+            assert!(size(text).unwrap_err().contains("1000s or in 1024s"), "{text}");
         }
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use triune_member::settings::{
-    Invalid, Parsed, boolean, duration, local, optional_duration, positive_duration, shared, size,
+    Invalid, Parsed, boolean, duration, local, number, optional_duration, positive_duration, shared, size,
 };
 use triune_storage::bucket::BucketUrl;
 
@@ -84,7 +84,7 @@ impl Settings {
 }
 
 fn partitions(text: &str) -> Parsed<i32> {
-    text.parse().ok().filter(|count| (1..=10_000).contains(count)).ok_or("an integer from 1 to 10000")
+    number(text).ok().filter(|count| (1..=10_000).contains(count)).ok_or("an integer from 1 to 10000")
 }
 
 fn rebalance_delay(text: &str) -> Parsed<Duration> {
@@ -98,6 +98,7 @@ fn transaction_timeout(text: &str) -> Parsed<Duration> {
 }
 
 fn zone(text: &str) -> Parsed<Option<String>> {
+    let text = text.trim();
     match text.len() {
         0 => Ok(None),
         1..=255 => Ok(Some(text.to_owned())),

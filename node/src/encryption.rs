@@ -21,10 +21,10 @@ pub(crate) struct Identities(keys::Secrets);
 impl Recipients {
     /// Parses keys such as `age1...,age1...`. An empty text has none. The error follows the word "expected".
     pub(crate) fn parse(comma_separated: &str) -> Result<Self, &'static str> {
-        if comma_separated.trim().is_empty() {
+        let texts = Vec::from_iter(triune_member::settings::list(comma_separated).map(str::to_owned));
+        if texts.is_empty() {
             return Ok(Self::default());
         }
-        let texts = Vec::from_iter(comma_separated.split(',').map(|text| text.trim().to_owned()));
         keys::check(&texts)?;
         Ok(Self(texts))
     }
@@ -101,7 +101,6 @@ pub(crate) const CORRUPT: &str = "the encrypted data is incomplete or corrupt";
 
 #[cfg(feature = "age")]
 mod keys {
-    use std::fs::File;
     use std::io::{self, BufReader, Read, Seek, Write};
     use std::path::Path;
 
@@ -129,7 +128,9 @@ mod keys {
     }
 
     pub(super) fn read(path: &Path) -> anyhow::Result<Secrets> {
-        let secrets = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?.into_identities()?;
+        let text = triune_storage::text::read_to_string(path)?;
+        let lines = Vec::from_iter(text.lines().map(str::trim)).join("\n");
+        let secrets = IdentityFile::from_buffer(lines.as_bytes())?.into_identities()?;
         anyhow::ensure!(!secrets.is_empty(), "it has no line that begins with AGE-SECRET-KEY-");
         Ok(secrets)
     }

@@ -96,6 +96,8 @@ mod store;
 mod store_mem;
 #[cfg(all(test, feature = "file"))]
 mod testdir;
+#[cfg(feature = "text")]
+pub mod text;
 mod wal;
 
 pub use disk::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, PAGE_BYTES};

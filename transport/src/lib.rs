@@ -69,6 +69,8 @@ mod services;
 mod status;
 #[cfg(feature = "tcp")]
 pub mod tcp;
+#[cfg(feature = "tls-errors")]
+pub mod tls_errors;
 mod transport;
 
 pub use channel::{Channel, Lane, LinkSession};

@@ -12,12 +12,18 @@ pub struct UrlError(pub(crate) String);
 
 pub(crate) type Options = BTreeMap<&'static str, String>;
 
-/// Accepts only the options in `names`. A later one replaces an earlier one, and an empty one counts as absent.
-pub(crate) fn parse(text: &str, schemes: [&str; 2], names: &[&'static str]) -> Result<Options, UrlError> {
-    let url = schemes.iter().find_map(|scheme| text.strip_prefix(scheme));
+/// Accepts only the options in `names` and `others`. An error lists the former. A later option replaces an earlier one,
+/// and an empty one counts as absent.
+pub(crate) fn parse(
+    text: &str,
+    schemes: [&str; 2],
+    names: &[&'static str],
+    others: &[&'static str],
+) -> Result<Options, UrlError> {
+    let url = schemes.iter().find_map(|scheme| text.trim().strip_prefix(scheme));
     let mut options = Options::new();
     for (name, value) in url.map_or_else(|| split_pairs(text, schemes[0]), split_url)? {
-        let known = names.iter().find(|known| **known == name);
+        let known = names.iter().chain(others).find(|known| **known == name);
         let unknown = || UrlError(format!("unknown option; valid options are {}", names.join(", ")));
         options.insert(known.ok_or_else(unknown)?, value);
     }
@@ -49,9 +55,12 @@ pub(crate) fn show_hosts(hosts: &[(String, u16)]) -> String {
     Vec::from_iter(hosts.iter().map(address)).join(",")
 }
 
+/// Reads a limit. In libpq, 0 means that there is none or that the system chooses. Here it means the default.
 pub(crate) fn positive(options: &Options, name: &str, default: u32) -> Result<u32, UrlError> {
-    let value = options.get(name).map_or(Some(default), |value| value.parse().ok());
-    value.filter(|value| *value > 0).ok_or_else(|| UrlError(format!("{name} must be a positive integer")))
+    match options.get(name).map(|value| value.trim().parse()) {
+        None | Some(Ok(0)) => Ok(default),
+        Some(value) => value.map_err(|_| UrlError(format!("{name} must be a positive integer"))),
+    }
 }
 
 fn split_url(url: &str) -> Result<Vec<(String, String)>, UrlError> {
@@ -135,7 +144,7 @@ mod tests {
     #[test]
     fn both_forms_give_the_same_options() {
         let names = ["user", "password", "host", "port", "dbname", "sslmode", "options"];
-        let parse = |text| parse(text, ["postgres://", "postgresql://"], &names);
+        let parse = |text| parse(text, ["postgres://", "postgresql://"], &names, &[]);
         let url = parse("postgresql://me:it's%20a%2F@[::1]:6432,b/shop?sslmode=require&options=").unwrap();
         let pairs = parse(r"user = me password='it\'s a/' host=::1,b port=6432, dbname=shop sslmode=require ").unwrap();
         assert_eq!(url, pairs);

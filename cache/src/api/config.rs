@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use triune_member::limits::REQUEST_BYTES_CEILING;
 use triune_member::limits::memory::MemoryBudget;
-use triune_member::settings::{Invalid, Parsed, duration, shared, size};
+use triune_member::settings::{Invalid, Parsed, duration, number, shared, size};
 
 use crate::model::databases::DATABASES;
 use crate::model::keyspace::{EventClasses, Policy};
@@ -32,7 +32,7 @@ triune_member::settings! {
         invalidation_window: Duration = duration,
             shared("cache.invalidation_window", "cache-invalidation-window", "10s").named("DURATION");
         /// Keyspace notification classes, as in Redis, such as Ex or KEA
-        notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
+        notify_keyspace_events: EventClasses = |text| text.trim().parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
     }
 }
@@ -79,7 +79,8 @@ impl FromStr for MemoryLimit {
 
     /// Parses a percentage or a size. The size may also have a unit of `redis.conf`, as in `100mb`.
     fn from_str(text: &str) -> Parsed<Self> {
-        if let Some(Ok(percent @ 1..=100)) = text.strip_suffix('%').map(str::parse) {
+        let text = text.trim();
+        if let Some(Ok(percent @ 1..=100)) = text.strip_suffix('%').map(number) {
             return Ok(Self::Percent(percent));
         }
         let bytes = size(text).ok().or_else(|| parse_size(text));
@@ -88,7 +89,7 @@ impl FromStr for MemoryLimit {
 }
 
 fn database(text: &str) -> Parsed<u8> {
-    text.parse().ok().filter(|db| *db < DATABASES).ok_or("a database from 0 to 15")
+    number(text).ok().filter(|db| *db < DATABASES).ok_or("a database from 0 to 15")
 }
 
 fn request_size(text: &str) -> Parsed<usize> {
@@ -100,5 +101,5 @@ fn request_size(text: &str) -> Parsed<usize> {
 fn policy(text: &str) -> Parsed<Policy> {
     const EXPECTED: &str = "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
                             volatile-random, volatile-ttl";
-    text.parse().or(Err(EXPECTED))
+    text.trim().parse().or(Err(EXPECTED))
 }

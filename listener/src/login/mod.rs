@@ -275,11 +275,12 @@ impl Logins {
             // An unknown user is checked against an empty verifier, so that the time does not reveal which users exist.
             let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
             let guess = WrongPassword::Known(password);
-            let password = password.to_vec();
+            let spellings = passwords::spellings(name, password);
             // This turn is for the address, whatever the user name. Each address then has at most one check waiting for
             // the hashing threads, so that a flood delays only its sender.
             let _turn = self.state.throttle.attempt(from, None).await;
-            let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
+            let is_right = move || spellings.iter().any(|it| verifiers.iter().any(|verifier| verifier.matches(it)));
+            let matches = self.blocking(is_right).await;
             let principal = Principal::local(Bytes::copy_from_slice(name), accounts.revision());
             if matches { Ok(principal) } else { Err(guess) }
         };

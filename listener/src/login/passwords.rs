@@ -104,6 +104,23 @@ pub trait Verifiers: Sized {
     fn matches_sha256(&self, digest: &[u8]) -> bool;
 }
 
+/// Lists what a client may mean by a password, beginning with its exact bytes.
+///
+/// A password that is set from a file lacks the file's byte order mark and its final white space. A client that passes
+/// `$(cat FILE)` sends them. And 0.5.0 has stored the mark as a part of root's password, which nobody else can reset.
+pub(super) fn spellings(name: &[u8], password: &[u8]) -> Vec<Vec<u8>> {
+    const MARK: &[u8] = "\u{feff}".as_bytes();
+    let plain = password.strip_prefix(MARK).unwrap_or(password).trim_ascii_end();
+    let mut spellings = vec![password.to_vec()];
+    if plain != password {
+        spellings.push(plain.to_vec());
+    }
+    if name == triune_member::users::ROOT.as_bytes() {
+        spellings.push([MARK, plain].concat());
+    }
+    spellings
+}
+
 impl Verifiers for Password {
     fn hash_after(password: &[u8], earlier: &[Self]) -> Self {
         // bcrypt ignores the rest of a longer password, so such a password gets no bcrypt verifier.

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use rustls::CertificateError;
 use rustls::server::VerifierBuilderError;
+use triune_transport::tls_errors::Explained;
 
 /// Which of a member's [`Certificates`](super::Certificates) cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -25,26 +25,24 @@ pub enum LoadError {
 pub enum TlsError {
     #[error("cannot read {path}: {cause}")]
     Unreadable { path: PathBuf, cause: String },
-    #[error("{0} is incomplete or does not contain certificates in PEM format")]
+    #[error("{0} is incomplete or does not contain certificates in PEM format; `openssl x509` converts other formats")]
     NoCertificates(PathBuf),
     #[error("{0} contains an invalid certificate")]
-    InvalidCa(PathBuf, #[source] rustls::Error),
-    #[error("{0} does not contain an unencrypted private key in PEM format")]
+    InvalidCa(PathBuf, #[source] Explained),
+    #[error("{0} does not contain an unencrypted private key in PEM format; `openssl pkey` decrypts and converts one")]
     NoPrivateKey(PathBuf),
     #[error("{key} is not the key of the certificate in {cert}")]
     KeyMismatch { cert: PathBuf, key: PathBuf },
-    #[error("cannot use {cert} with {key}")]
-    InvalidKeyPair { cert: PathBuf, key: PathBuf, source: rustls::Error },
+    #[error("the key in {0} is malformed or unsupported; use RSA with at least 2048 bits, P-256, P-384 or Ed25519")]
+    UnsupportedKey(PathBuf),
     #[error("cannot use {0}")]
-    InvalidCertificate(PathBuf, #[source] rustls::Error),
-    #[error("cannot use {0}: {1}")]
-    OutsideValidity(PathBuf, CertificateError),
+    InvalidCertificate(PathBuf, #[source] Explained),
     #[error("the operating system has no CA certificates")]
     NoSystemRoots,
     #[error("members that trust {ca} would reject {cert}")]
-    RejectedByPeers { ca: PathBuf, cert: PathBuf, source: rustls::Error },
+    RejectedByPeers { ca: PathBuf, cert: PathBuf, source: Explained },
     #[error("{0} lacks the DNS name that marks a member; add it, or change --tls-peer-name")]
-    MissingPeerName(PathBuf, #[source] rustls::Error),
+    MissingPeerName(PathBuf, #[source] Explained),
     #[error(
         "clients and members share a CA, so any client could act as a member; set --tls-peer-name, or use a separate \
          --tls-peer-ca"

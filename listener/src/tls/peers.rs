@@ -48,10 +48,14 @@ impl Source for Settings {
         let (own, intermediates) = identity.cert.split_first().ok_or_else(|| TlsError::NoCertificates(cert.clone()))?;
         let host = server_name(self.0.advertise.as_str()).map_err(TlsError::InvalidPeerAddress)?;
         let now = UnixTime::now();
-        let rejected = |source| TlsError::RejectedByPeers { ca: ca.clone(), cert: cert.clone(), source };
+        let rejected = |error: rustls::Error| TlsError::RejectedByPeers {
+            ca: ca.clone(),
+            cert: cert.clone(),
+            source: error.into(),
+        };
         dialers.verify_client_cert(own, intermediates, now).map_err(rejected)?;
         acceptors.verify_server_cert(own, intermediates, &host, &[], now).map_err(rejected)?;
-        check_name(own, name.as_ref()).map_err(|error| TlsError::MissingPeerName(cert.clone(), error))?;
+        check_name(own, name.as_ref()).map_err(|error| TlsError::MissingPeerName(cert.clone(), error.into()))?;
         Ok(Configs {
             server: Arc::new(server_config(Arc::clone(&identity), dialers)?),
             client: Arc::new(client_config(roots, Some(identity))?),

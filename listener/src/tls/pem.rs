@@ -12,6 +12,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig};
+use triune_storage::text;
 
 use super::error::TlsError;
 use super::subject::{Validity, validity};
@@ -23,7 +24,7 @@ pub(super) struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
 impl Files {
     /// Reads the files. An unreadable one is reported when it is used.
     pub(super) fn read(paths: Vec<&Path>) -> Self {
-        let read = |path: &Path| (path.to_owned(), std::fs::read(path).map_err(|error| error.to_string()));
+        let read = |path: &Path| (path.to_owned(), text::read(path).map_err(|error| error.to_string()));
         Self(paths.into_iter().map(read).collect())
     }
 
@@ -31,7 +32,7 @@ impl Files {
     pub(super) fn roots(&self, ca: &Path) -> Result<Arc<RootCertStore>, TlsError> {
         let mut roots = RootCertStore::empty();
         for certificate in self.certificates(ca)? {
-            roots.add(certificate).map_err(|error| TlsError::InvalidCa(ca.into(), error))?;
+            roots.add(certificate).map_err(|error| TlsError::InvalidCa(ca.into(), error.into()))?;
         }
         Ok(Arc::new(roots))
     }
@@ -43,7 +44,8 @@ impl Files {
             PrivateKeyDer::from_pem_slice(self.contents(key)?).map_err(|_| TlsError::NoPrivateKey(key.into()))?;
         let identity = CertifiedKey::from_der(chain, secret, &provider()).map_err(|source| match source {
             Error::InconsistentKeys(_) => TlsError::KeyMismatch { cert: cert.into(), key: key.into() },
-            source => TlsError::InvalidKeyPair { cert: cert.into(), key: key.into(), source },
+            Error::InvalidCertificate(_) => TlsError::InvalidCertificate(cert.into(), source.into()),
+            _ => TlsError::UnsupportedKey(key.into()),
         })?;
         check_dates(identity.end_entity_cert()?, cert)?;
         Ok(Arc::new(identity))
@@ -153,12 +155,14 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
 /// Fails if the certificate has expired or is not valid yet. Its issuer may be unknown here, but verification checks the
 /// dates before it looks for one.
 fn check_dates(certificate: &CertificateDer<'_>, path: &Path) -> Result<(), TlsError> {
-    let parsed =
-        ParsedCertificate::try_from(certificate).map_err(|error| TlsError::InvalidCertificate(path.into(), error))?;
+    let invalid = |error: Error| TlsError::InvalidCertificate(path.into(), error.into());
+    let parsed = ParsedCertificate::try_from(certificate).map_err(invalid)?;
     match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], UnixTime::now(), &[]) {
-        Err(Error::InvalidCertificate(
-            error @ (CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }),
-        )) => Err(TlsError::OutsideValidity(path.into(), error)),
+        Err(
+            error @ Error::InvalidCertificate(
+                CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
+            ),
+        ) => Err(invalid(error)),
         _ => Ok(()),
     }
 }

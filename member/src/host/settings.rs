@@ -13,8 +13,8 @@ use crate::limits::LimitValues;
 use crate::limits::memory::MemoryBudget;
 use crate::machine::protocols::Protocols;
 use crate::settings::{
-    Invalid, Parsed, boolean, duration, duration_from_1s, local, optional_duration, positive, positive_duration,
-    shared, size,
+    Invalid, Parsed, boolean, duration, duration_from_1s, keyword, list, local, number, optional_duration, positive,
+    positive_duration, shared, size,
 };
 
 /// The settings of one member. Start with [`Settings::new`], and change fields as needed.
@@ -133,7 +133,7 @@ crate::settings! {
             shared("consensus.election_timeout", "consensus-election-timeout", "1s").named("DURATION");
         /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Data
         /// groups are balanced among the voters with the highest value
-        priority: u8 = |text| text.parse().or(Err("an integer from 0 to 255")),
+        priority: u8 = |text| number(text).or(Err("an integer from 0 to 255")),
             local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
         /// Reject membership changes until a quorum has been connected for this long; etcd uses 5s
         stabilization_time: Duration = duration,
@@ -177,18 +177,15 @@ const fn is_zero_or_from_1s(time: Duration) -> bool {
 }
 
 fn read_mode(text: &str) -> Parsed<ReadMode> {
-    match text {
-        "read-index" => Ok(ReadMode::ReadIndex),
-        "cache-lease" => Ok(ReadMode::LeaseOnRequest),
-        "lease" => Ok(ReadMode::Lease),
-        _ => Err("read-index, cache-lease or lease"),
-    }
+    let modes =
+        [("read-index", ReadMode::ReadIndex), ("cache-lease", ReadMode::LeaseOnRequest), ("lease", ReadMode::Lease)];
+    keyword(text, &modes).ok_or("read-index, cache-lease or lease")
 }
 
 /// Parses a percentage into parts per million. Two clocks can drift in opposite directions, so at 50% no
 /// lease would be left.
 fn drift(text: &str) -> Parsed<u32> {
-    let percent = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+    let percent = text.trim().strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
     let percent = percent.filter(|percent| (0.0..=40.0).contains(percent)).ok_or("a percentage from 0% to 40%")?;
     Ok((percent * 10_000.0).round() as u32)
 }
@@ -200,10 +197,11 @@ fn segment_size(text: &str) -> Parsed<u64> {
 fn disk_mode(text: &str) -> Parsed<DiskMode> {
     const EXPECTED: &str = "real, or a comma-separated list of lossy, slow and fail-sync=N (N at least 1)";
     let mut mode = DiskMode::default();
+    let text = text.trim().to_ascii_lowercase();
     if text == "real" {
         return Ok(mode);
     }
-    for word in text.split(',') {
+    for word in list(&text) {
         match word.split_once('=') {
             None if word == "lossy" => mode.lossy = true,
             None if word == "slow" => mode.slow = true,
@@ -212,6 +210,9 @@ fn disk_mode(text: &str) -> Parsed<DiskMode> {
             Some(("fail-sync", n)) => mode.fail_sync = Some(positive(n).or(Err(EXPECTED))?),
             _ => return Err(EXPECTED),
         }
+    }
+    if mode == DiskMode::default() {
+        return Err(EXPECTED);
     }
     if mode.nosync && !mode.lossy { Err("nosync together with lossy") } else { Ok(mode) }
 }
@@ -238,7 +239,7 @@ mod tests {
         assert_eq!(disk_mode("lossy"), Ok(DiskMode { lossy: true, ..DiskMode::default() }));
         let both = DiskMode { lossy: true, fail_sync: Some(7), ..DiskMode::default() };
         assert_eq!(disk_mode("lossy,fail-sync=7"), Ok(both));
-        for text in ["", "Lossy", "real,lossy", "fail-sync", "fail-sync=0", "fail-sync=x", "nosync"] {
+        for text in ["", "loss", "real,lossy", "fail-sync", "fail-sync=0", "fail-sync=x", "nosync"] {
             assert!(disk_mode(text).is_err(), "{text}");
         }
         assert_eq!(disk_mode("lossy,nosync").is_ok(), cfg!(feature = "mutants"));

@@ -114,11 +114,12 @@ impl FromStr for Protocols {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut words = text.split(',');
+        let text = text.to_ascii_lowercase();
+        let mut words = crate::settings::list(&text);
         let default = words.next().and_then(ProtocolKind::named).ok_or(EXPECTED)?;
         let mut exceptions = BTreeMap::new();
         for word in words {
-            let (group, kind) = word.split_once('=').ok_or(EXPECTED)?;
+            let (group, kind) = crate::settings::pair(word).ok_or(EXPECTED)?;
             let group = GroupId(group.parse().map_err(|_| EXPECTED)?);
             let kind = ProtocolKind::named(kind).ok_or(EXPECTED)?;
             if group != FIRST_GROUP && !is_data_group(group) {

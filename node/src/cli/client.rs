@@ -49,7 +49,8 @@ impl Interceptor for Token {
 pub(super) struct Target {
     /// Comma-separated etcd addresses (host:port) of one or more members. Commands that use only the admin API also
     /// accept admin addresses
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(long, value_name = "ADDRESSES", default_value = "127.0.0.1:2379")]
+    #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
     #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
     /// Request timeout

@@ -7,6 +7,7 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use rustls::ClientConfig;
 use triune_listener::tls::{ClientIdentity, read_client_config};
+use triune_storage::text;
 
 // A doc comment here would become the description of the commands.
 #[derive(Clone, Args)]
@@ -39,7 +40,7 @@ impl Credentials {
     pub(super) fn login(&self) -> anyhow::Result<Option<(String, String)>> {
         if let Some(file) = &self.token_file {
             ensure!(self.user.is_none(), "pass either --user or --token-file; check TRIUNE_USER and TRIUNE_TOKEN_FILE");
-            let token = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+            let token = text::read_secret(file).with_context(|| format!("cannot read {}", file.display()))?;
             // The members ignore the name. It appears in errors, after "cannot log in as".
             return Ok(Some(("the token's subject".into(), token.trim().into())));
         }

@@ -73,7 +73,7 @@ pub(super) struct ExportOptions {
     /// Output file. An existing RDB file is replaced once the new one is complete
     file: PathBuf,
     /// Server that will load the file. Only matters for hash field expiration
-    #[arg(long = "for", value_name = "SERVER", default_value = "redis")]
+    #[arg(long = "for", value_name = "SERVER", default_value = "redis", ignore_case = true)]
     reader: Reader,
     #[command(flatten)]
     target: Target,
@@ -322,7 +322,8 @@ impl Status {
 }
 
 fn parse_databases(text: &str) -> Result<(u64, u8), &'static str> {
-    let numbers = text.split_once('=').and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
+    let numbers =
+        text.split_once('=').and_then(|(from, to)| Some((from.trim().parse().ok()?, to.trim().parse().ok()?)));
     numbers.ok_or("expected two database numbers, such as 0=1")
 }
 

@@ -115,6 +115,11 @@ fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
     Ok(run::start::run(config))
 }
 
+/// Parses an item of a comma-separated list, which may have a space after each comma.
+fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.trim().to_owned())
+}
+
 fn usage_error(error: ConfigError) -> ExitCode {
     eprintln!("triune: {:#}", anyhow::Error::new(error));
     ExitCode::from(EXIT_USAGE)

@@ -19,7 +19,8 @@ use crate::config::Listener;
 #[derive(Debug, Args)]
 pub(super) struct Endpoints {
     /// Comma-separated etcd addresses (host:port) of one or more members, used to discover their other ports
-    #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',', env = "TRIUNE_ENDPOINTS")]
+    #[arg(long, global = true, value_name = "ADDRESSES", env = "TRIUNE_ENDPOINTS")]
+    #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
     endpoints: Vec<String>,
 }
 

@@ -18,6 +18,7 @@ pub(super) enum Action {
     /// Print the SQL migration that installs the outbox and its functions in a database
     Sql {
         /// SQL dialect
+        #[arg(ignore_case = true)]
         dialect: Dialect,
     },
     /// Show each source's state, backlog and rejections

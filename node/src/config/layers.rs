@@ -100,7 +100,7 @@ impl Layers {
     }
 
     pub(super) fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
-        let text = std::fs::read_to_string(&path)
+        let text = triune_storage::text::read_to_string(&path)
             .map_err(|source| ConfigError::FileUnreadable { path: path.clone(), source })?;
         self.read_toml(&text, Origin::File(path))
     }

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use triune_listener::HostPort;
-use triune_member::settings::{Key, Parsed, local};
+use triune_member::settings::{Key, Parsed, keyword, list, local};
 
 /// Where a port listens, and where others reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,14 +33,9 @@ impl Api {
 
     /// Parses the value of `--listeners`.
     pub(crate) fn parse_list(text: &str) -> Parsed<Vec<Self>> {
-        let parse = |name| match name {
-            "etcd" => Ok(Self::Etcd),
-            "redis" => Ok(Self::Redis),
-            "kafka" => Ok(Self::Kafka),
-            "admin" => Ok(Self::Admin),
-            _ => Err("a comma-separated list of: etcd, redis, kafka, admin"),
-        };
-        text.split(',').filter(|name| !name.is_empty()).map(parse).collect()
+        let names = [("etcd", Self::Etcd), ("redis", Self::Redis), ("kafka", Self::Kafka), ("admin", Self::Admin)];
+        let apis = list(text).map(|name| keyword(name, &names));
+        apis.collect::<Option<_>>().ok_or("a comma-separated list of: etcd, redis, kafka, admin")
     }
 }
 

@@ -1,7 +1,7 @@
 //! The normal form of a setting's value, in which two spellings of it are equal. It has no secret and no path.
 
 use triune_cache::config::MemoryLimit;
-use triune_member::settings::{Key, duration, size};
+use triune_member::settings::{Key, boolean, duration, list, pair, size};
 use triune_storage::bucket::BucketUrl;
 
 pub(super) fn normal_form(key: &Key, text: &str) -> String {
@@ -12,12 +12,20 @@ pub(super) fn normal_form(key: &Key, text: &str) -> String {
         "SIZE" => normal_size(text),
         "SIZE|PERCENT" => normal_memory_limit(text),
         "DURATION" | "DURATION|COUNT" => duration(text).ok().map(|it| with_unit(it.as_millis() as u64, &TIME_UNITS)),
-        "LISTENERS" | "KEYS" | "PROTOCOL" => Some(sorted(text.split(',').map(|it| it.trim().to_owned()), ",")),
-        "NAME=VALUE" => Some(sorted(text.split(',').filter_map(normal_override), ",")),
-        "CLASSES" => Some(sorted(text.chars().map(String::from), "")),
+        "LISTENERS" | "KEYS" | "PROTOCOL" => Some(sorted(list(text).map(normal_word), ",")),
+        "NAME=VALUE" => Some(sorted(list(text).filter_map(normal_override), ",")),
+        "CLASSES" => Some(sorted(text.trim().chars().map(String::from), "")),
+        _ if matches!(key.default, "true" | "false") => {
+            Some(boolean(text).map_or_else(|_| normal_word(text), |flag| flag.to_string()))
+        }
+        "" | "MODE" | "POLICY" | "PERCENT" | "DATABASE" => Some(normal_word(text)),
         _ => None,
     };
-    normal.unwrap_or_else(|| text.to_owned())
+    normal.unwrap_or_else(|| text.trim().to_owned())
+}
+
+fn normal_word(text: &str) -> String {
+    text.split_whitespace().collect::<String>().to_ascii_lowercase()
 }
 
 /// Leaves out credentials, and the parameters that say how this member reaches a bucket.
@@ -40,8 +48,8 @@ fn normal_memory_limit(text: &str) -> Option<String> {
     Some(with_unit(bytes, &SIZE_UNITS))
 }
 
-fn normal_override(pair: &str) -> Option<String> {
-    let (name, value) = pair.split_once('=')?;
+fn normal_override(item: &str) -> Option<String> {
+    let (name, value) = pair(item)?;
     Some(format!("{name}={}", normal_size(value)?))
 }
 
@@ -77,6 +85,10 @@ mod tests {
             ("cache.maxmemory", "100mb", "100MiB"),
             ("etcd.auto_compaction_retention", "1000", "1000"),
             ("node.listeners", "redis,etcd", "etcd,redis"),
+            ("node.listeners", "Redis, ETCD", "etcd,redis"),
+            ("mq.auto_create_topics", "Yes", "true"),
+            ("tls.client_auth", "Optional", "optional"),
+            ("consensus.read", "LEASE ", "lease"),
             ("node.limit_overrides", "b=1024,a=5", "a=5,b=1KiB"),
             ("cache.notify_keyspace_events", "xE", "Ex"),
             ("auth.jwt_key", "/etc/key", "set"),

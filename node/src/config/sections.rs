@@ -15,7 +15,8 @@ use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
 use triune_member::limits::memory::MemoryBudget;
 use triune_member::settings;
 use triune_member::settings::{
-    Invalid, Parsed, boolean, duration, duration_from_1s, local, number, positive_size, shared, size,
+    Invalid, Parsed, boolean, duration, duration_from_1s, keyword, list, local, number, pair, positive_size, shared,
+    size,
 };
 
 use super::listener::{Api, connectable};
@@ -204,6 +205,7 @@ pub(crate) enum LogFormat {
 /// # Errors
 /// Describes the valid values.
 pub(crate) fn parse_name(text: &str) -> Parsed<String> {
+    let text = text.trim();
     let fits = (1..=64).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
         && !text.starts_with('.');
@@ -213,13 +215,14 @@ pub(crate) fn parse_name(text: &str) -> Parsed<String> {
 /// Validates a level or comma-separated `target=level` pairs. `tracing_subscriber` would take a misspelled level for
 /// the name of a target and log nothing.
 pub(crate) fn log_level(text: &str) -> Parsed<String> {
-    let known = |level: &str| ["error", "warn", "info", "debug", "trace", "off"].contains(&level);
-    let parts = text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level));
-    if parts.into_iter().all(known) {
-        Ok(text.to_owned())
-    } else {
-        Err("error, warn, info, debug, trace or off, or comma-separated target=level pairs")
-    }
+    let text = text.to_ascii_lowercase();
+    let directive = |part| {
+        let (prefix, level) = pair(part).map_or((String::new(), part), |(target, level)| (format!("{target}="), level));
+        let level = if level == "warning" { "warn" } else { level };
+        ["error", "warn", "info", "debug", "trace", "off"].contains(&level).then(|| prefix + level)
+    };
+    let directives = list(&text).map(directive).collect::<Option<Vec<_>>>().filter(|it| !it.is_empty());
+    Ok(directives.ok_or("error, warn, info, debug, trace or off, or comma-separated target=level pairs")?.join(","))
 }
 
 /// The minimum memory budget. With less, snapshot buffers do not fit above the low-memory threshold.
@@ -232,8 +235,8 @@ pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {
 
 fn limit_overrides(text: &str) -> Parsed<BTreeMap<&'static str, u64>> {
     let mut overrides = BTreeMap::new();
-    for pair in text.split(',').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').ok_or("NAME=VALUE")?;
+    for item in list(text) {
+        let (name, value) = pair(item).ok_or("NAME=VALUE")?;
         let limit = stores::limits().find(|limit| limit.name == name && limit.flag.is_none());
         let limit = limit.ok_or("an internal limit that has no setting of its own, such as etcd.calls_max")?;
         overrides.insert(limit.name, positive_size(value).or(Err("a positive count or size, such as 500 or 64MiB"))?);
@@ -242,23 +245,16 @@ fn limit_overrides(text: &str) -> Parsed<BTreeMap<&'static str, u64>> {
 }
 
 fn log_format(text: &str) -> Parsed<LogFormat> {
-    match text {
-        "text" => Ok(LogFormat::Text),
-        "json" => Ok(LogFormat::Json),
-        _ => Err("text or json"),
-    }
+    keyword(text, &[("text", LogFormat::Text), ("json", LogFormat::Json)]).ok_or("text or json")
 }
 
 fn transport(text: &str) -> Parsed<PeerTransport> {
-    match text {
-        "tcp" => Ok(PeerTransport::Tcp),
-        "grpc" => Ok(PeerTransport::Grpc),
-        _ => Err("tcp or grpc"),
-    }
+    keyword(text, &[("tcp", PeerTransport::Tcp), ("grpc", PeerTransport::Grpc)]).ok_or("tcp or grpc")
 }
 
 /// Returns a host in the form that `host:port` needs, so an IPv6 address gets brackets.
 pub(super) fn host(text: &str) -> Parsed<String> {
+    let text = text.trim();
     let host = if text.parse::<Ipv6Addr>().is_ok() { format!("[{text}]") } else { text.to_owned() };
     format!("{host}:1").parse::<HostPort>().or(Err("a host name or an IP address, without a port"))?;
     Ok(host)
@@ -279,17 +275,17 @@ pub(super) fn advertised_host(text: &str) -> Parsed<Option<String>> {
 /// Describes the valid values.
 pub(crate) fn parse_members(text: &str) -> Parsed<Vec<InitialMember>> {
     let parse_member = |text: &str| {
-        let (name, peer) = text.split_once('=')?;
+        let (name, peer) = pair(text)?;
         Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })
     };
-    let mut members: Vec<_> =
-        text.split(',').map(parse_member).collect::<Option<_>>().ok_or("a comma-separated list of name=host:port")?;
+    let members = list(text).map(parse_member).collect::<Option<Vec<_>>>().filter(|members| !members.is_empty());
+    let mut members = members.ok_or("a comma-separated list of name=host:port")?;
     members.sort();
     Ok(members)
 }
 
 fn peers(text: &str) -> Parsed<Vec<HostPort>> {
-    let peers = text.split(',').filter(|peer| !peer.is_empty()).map(str::parse);
+    let peers = list(text).map(str::parse);
     Ok(Vec::from_iter(peers.collect::<Result<BTreeSet<_>, _>>().or(Err("a comma-separated list of host:port"))?))
 }
 
@@ -305,7 +301,7 @@ fn optional_text(text: &str) -> Parsed<Option<String>> {
 
 /// `optional` yields `None`.
 fn true_false_or_optional(text: &str) -> Parsed<Option<bool>> {
-    if text == "optional" { Ok(None) } else { text.parse().map(Some).or(Err("true, false or optional")) }
+    keyword(text, &[("optional", None)]).or_else(|| boolean(text).ok().map(Some)).ok_or("true, false or optional")
 }
 
 fn dns_name(text: &str) -> Parsed<Option<ServerName<'static>>> {
@@ -331,6 +327,7 @@ mod tests {
         for good in ["info", "off", "warn,triune_node=debug"] {
             assert!(log_level(good).is_ok(), "{good}");
         }
+        assert_eq!(log_level("WARNING, triune_node = Debug ").unwrap(), "warn,triune_node=debug");
         for bad in ["", "loud", "info,loud", "triune_node=loud"] {
             assert!(log_level(bad).is_err(), "{bad}");
         }

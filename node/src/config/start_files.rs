@@ -9,7 +9,7 @@ use triune_console::{StartFiles, UnusableFile};
 #[cfg(feature = "cli")]
 use triune_listener::tls::Certificates;
 #[cfg(feature = "cli")]
-use triune_storage::layout;
+use triune_storage::{layout, text};
 
 #[cfg(feature = "cli")]
 use super::error::ConfigError;
@@ -123,7 +123,7 @@ fn secrets(config: &Resolved) -> impl Iterator<Item = (&'static str, PathBuf)> {
 }
 
 fn check_secret(path: &Path) -> Result<(), String> {
-    let content = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let content = text::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
     if content.trim_ascii().is_empty() { Err(format!("{} is empty", path.display())) } else { Ok(()) }
 }
 

@@ -9,6 +9,7 @@ use triune_listener::tls::Certificates;
 use triune_member::host;
 use triune_member::recovery::ArchiveSettings;
 use triune_member::users::Password;
+use triune_storage::text;
 
 use crate::config::{Resolved, keys};
 use crate::encryption::Recipients;
@@ -66,12 +67,14 @@ fn setting_of_limit(limit: &str) -> String {
 
 /// Reads the files that the section `auth` names.
 fn auth(config @ Resolved { auth, .. }: &Resolved) -> anyhow::Result<AuthSettings> {
-    let root_password = read_secret("--root-password-file", auth.root_password_file.as_deref(), |bytes| {
-        let password = str::from_utf8(bytes)?.trim_end_matches(['\r', '\n']);
-        anyhow::ensure!(password.lines().count() == 1, "the file must have one line with the password");
-        Ok(Password::hash(password.as_bytes()))
+    let root_password = read_secret("--root-password-file", auth.root_password_file.as_deref(), |file| {
+        Ok(Password::hash(text::read_secret(file)?.as_bytes()))
     })?;
-    let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |key| Ok(JwtKey::new(&auth.jwt_method, key)?))?;
+    let jwt = read_secret("--auth-jwt-key", auth.jwt_key.as_deref(), |file| {
+        // As in etcd, an HMAC secret is any bytes. The other keys are in PEM format.
+        let key = if auth.jwt_method.starts_with("HS") { std::fs::read(file) } else { text::read(file) };
+        Ok(JwtKey::new(&auth.jwt_method, &key?)?)
+    })?;
     let issuer = issuer(config).context("cannot use --oidc-issuer")?;
     Ok(AuthSettings { root_password, token_ttl: auth.token_ttl, jwt, issuer })
 }
@@ -95,13 +98,11 @@ fn issuer(config: &Resolved) -> anyhow::Result<Option<Issuer>> {
     Ok(Some(Issuer::new(settings)?))
 }
 
-/// Reads and parses the file that `flag` names, if it names one.
+/// Reads the file that `flag` names, if it names one.
 fn read_secret<T>(
     flag: &str,
     file: Option<&Path>,
-    parse: impl FnOnce(&[u8]) -> anyhow::Result<T>,
+    read: impl FnOnce(&Path) -> anyhow::Result<T>,
 ) -> anyhow::Result<Option<T>> {
-    let Some(file) = file else { return Ok(None) };
-    let secret = std::fs::read(file).map_err(Into::into).and_then(|bytes| parse(&bytes));
-    secret.map(Some).with_context(|| format!("cannot use {flag} {}", file.display()))
+    file.map(|file| read(file).with_context(|| format!("cannot use {flag} {}", file.display()))).transpose()
 }

@@ -83,7 +83,8 @@ impl<'a> TlsFiles<'a> {
     }
 
     fn for_grpc(&self) -> anyhow::Result<ClientTlsConfig> {
-        let read = |path: &Path| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
+        let read =
+            |path: &Path| triune_storage::text::read(path).with_context(|| format!("cannot read {}", path.display()));
         let mut config = match self.ca {
             Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)?)),
             None => ClientTlsConfig::new().with_native_roots(),

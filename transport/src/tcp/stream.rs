@@ -149,7 +149,7 @@ impl AsyncRead for Stream {
             #[cfg(feature = "tls")]
             Kind::Tls(session) => match Pin::new(session).poll_read(cx, buf) {
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-                read => read,
+                read => read.map_err(crate::tls_errors::explain),
             },
         }
     }

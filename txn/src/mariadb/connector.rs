@@ -3,11 +3,14 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
-use std::{env, fmt};
+use std::{env, fmt, io};
 
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, DriverError, OptsBuilder, SslOpts};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use triune_storage::text;
+use triune_transport::tls_errors::Explained;
 
 use crate::source::Error;
 use crate::url::{self, UrlError, positive};
@@ -67,8 +70,10 @@ impl Connector {
         let tls = match &self.tls {
             Tls::Disable => None,
             Tls::Prefer | Tls::Require => Some(SslOpts::default().with_danger_accept_invalid_certs(true)),
-            Tls::VerifyFull(roots) => {
-                Some(SslOpts::default().with_disable_built_in_roots(true).with_root_certs(vec![roots.clone().into()]))
+            Tls::VerifyFull(path) => {
+                let path = path.clone();
+                let roots = spawn_blocking(move || text::read(&path)).await.map_err(io::Error::other)??;
+                Some(SslOpts::default().with_disable_built_in_roots(true).with_root_certs(vec![roots.into()]))
             }
         };
         if tls.is_some() {
@@ -95,7 +100,7 @@ impl FromStr for Connector {
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
         let invalid = |why: &str| Err(UrlError(why.into()));
-        let mut options = url::parse(text, ["mariadb://", "mysql://"], &NAMES)?;
+        let mut options = url::parse(text, ["mariadb://", "mysql://"], &NAMES, &[])?;
         if options.get("dbname").is_some_and(|database| database != "triune") {
             return invalid("leave out the database; a server has one outbox, in the database triune");
         }
@@ -145,7 +150,7 @@ pub(super) async fn in_time<T>(
             1049 | 1054 | 1146 | 1305 | 1318 => Error::NotInstalled(error.to_string()),
             _ => Error::Unavailable(error.to_string()),
         },
-        error => Error::Unavailable(error.to_string()),
+        error => Error::Unavailable(Explained::find(&error).map_or_else(|| error.to_string(), |it| it.to_string())),
     })
 }
 

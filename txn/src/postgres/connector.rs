@@ -1,12 +1,13 @@
 //! Finds the primary among the hosts of a connection string, and bounds every wait for it.
 
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{env, fmt, fs};
+use std::{env, fmt};
 
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -15,9 +16,11 @@ use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
+use triune_storage::text;
+use triune_transport::tls_errors::Explained;
 
 use super::tls::Tls;
-use super::{environment, passfile};
+use super::{libpq, passfile};
 use crate::url::{self, Options, UrlError, positive};
 
 /// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq accepts them.
@@ -36,6 +39,8 @@ pub struct Connector {
     /// The settings without the hosts. The driver's own loop over them would wait forever at an unresponsive one.
     config: Config,
     hosts: Vec<(String, u16)>,
+    /// From `hostaddr`: where to reach each host in place of what DNS says. Empty without that option.
+    addresses: Vec<IpAddr>,
     tls: Tls,
     passfile: Option<PathBuf>,
     connect_timeout: Duration,
@@ -58,8 +63,8 @@ impl Connector {
     pub async fn connect(&self) -> Result<Session, Error> {
         let mut reasons = Vec::new();
         let mut is_denied = false;
-        for (host, port) in &self.hosts {
-            let attempt = timeout(self.connect_timeout, self.connect_to(host, *port)).await;
+        for (at, (host, port)) in self.hosts.iter().enumerate() {
+            let attempt = timeout(self.connect_timeout, self.connect_to(host, *port, self.addresses.get(at))).await;
             match attempt.unwrap_or(Err(Error::TimedOut(self.connect_timeout))) {
                 Ok(session) => return Ok(session),
                 Err(error) => {
@@ -73,10 +78,17 @@ impl Connector {
         Err(Error::Connect { reasons: reasons.join("; "), is_denied })
     }
 
-    async fn connect_to(&self, host: &str, port: u16) -> Result<Session, Error> {
+    async fn connect_to(&self, host: &str, port: u16, address: Option<&IpAddr>) -> Result<Session, Error> {
         let mut config = self.config.clone();
+        if let Some(address) = address {
+            config.hostaddr(*address);
+        }
         // As in libpq, a Unix socket never uses TLS.
-        config.host(host).port(port).ssl_mode(if host.starts_with('/') { SslMode::Disable } else { self.tls.mode });
+        config.host(host).port(port).ssl_mode(if host.starts_with('/') && address.is_none() {
+            SslMode::Disable
+        } else {
+            self.tls.mode
+        });
         let (password, tls) = self.read_files(host, port).await?;
         if let Some(password) = password {
             config.password(password);
@@ -125,9 +137,11 @@ impl Connector {
             return Ok(Some(password));
         }
         let file = match self.passfile.clone().or_else(|| env::var_os("PGPASSFILE").map(PathBuf::from)) {
-            Some(path) => fs::read_to_string(&path)
+            Some(path) => text::read_to_string(&path)
                 .map_err(|error| Error::File(format!("cannot read {}: {error}", path.display())))?,
-            None => env::home_dir().and_then(|home| fs::read_to_string(home.join(".pgpass")).ok()).unwrap_or_default(),
+            None => {
+                env::home_dir().and_then(|home| text::read_to_string(&home.join(".pgpass")).ok()).unwrap_or_default()
+            }
         };
         let host = if Path::new(host).is_absolute() { "localhost" } else { host };
         Ok(passfile::find(&file, [host, &port.to_string(), self.database(), self.user()]))
@@ -146,14 +160,16 @@ impl FromStr for Connector {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        let mut options = url::parse(text, ["postgres://", "postgresql://"], &NAMES)?;
-        environment::apply(&mut options, |name| env::var(name).ok())?;
-        if !matches!(options.remove("target_session_attrs").as_deref(), None | Some("read-write" | "primary")) {
-            return Err(UrlError("only a primary can be used; leave out target_session_attrs".into()));
+        let mut options = url::parse(text, ["postgres://", "postgresql://"], &NAMES, &libpq::names())?;
+        libpq::apply(&mut options, |name| env::var(name).ok())?;
+        if let Some(addresses) = options.get("hostaddr").cloned() {
+            options.entry("host").or_insert(addresses);
         }
+        let hosts = url::hosts(&options, 5432)?;
         Ok(Self {
             config: driver_config(&mut options)?,
-            hosts: url::hosts(&options, 5432)?,
+            addresses: addresses(&options, hosts.len())?,
+            hosts,
             tls: Tls::new(options.remove("sslmode").as_deref(), options.remove("sslrootcert"))?,
             passfile: options.remove("passfile").map(PathBuf::from),
             connect_timeout: Duration::from_secs(positive(&options, "connect_timeout", 5)?.into()),
@@ -281,11 +297,20 @@ impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
         match (error.as_db_error(), std::error::Error::source(&error)) {
             (Some(error), _) => Self::Server { code: error.code().code().into(), message: error.message().into() },
+            _ if let Some(explained) = Explained::find(&error) => Self::Driver(format!("TLS failed: {explained}")),
             // The driver's message alone names only the kind of the error.
             (None, Some(cause)) => Self::Driver(format!("{error}: {cause}")),
             (None, None) => Self::Driver(error.to_string()),
         }
     }
+}
+
+fn addresses(options: &Options, hosts: usize) -> Result<Vec<IpAddr>, UrlError> {
+    let Some(list) = options.get("hostaddr") else { return Ok(Vec::new()) };
+    let addresses = list.split(',').map(str::parse).collect::<Result<Vec<_>, _>>().ok();
+    addresses
+        .filter(|it| it.len() == hosts)
+        .ok_or_else(|| UrlError("hostaddr needs an IP address for each host".into()))
 }
 
 fn driver_config(options: &mut Options) -> Result<Config, UrlError> {
@@ -319,6 +344,7 @@ fn driver_config(options: &mut Options) -> Result<Config, UrlError> {
 
 const NAMES: [&str; 19] = [
     "host",
+    "hostaddr",
     "port",
     "dbname",
     "user",
@@ -327,7 +353,6 @@ const NAMES: [&str; 19] = [
     "sslmode",
     "sslrootcert",
     "channel_binding",
-    "target_session_attrs",
     "connect_timeout",
     "reply_timeout",
     "tcp_user_timeout",
@@ -359,23 +384,47 @@ mod tests {
     async fn a_file_that_hangs_does_not_block_the_runtime() {
         let path = env::temp_dir().join(format!("triune-roots-{}", std::process::id()));
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
-        let _silent_writer = fs::File::options().read(true).write(true).open(&path).unwrap();
+        let _silent_writer = std::fs::File::options().read(true).write(true).open(&path).unwrap();
         let connector: Connector = format!("postgres://me:x@db/shop?sslrootcert={}", path.display()).parse().unwrap();
         let is_waiting = timeout(Duration::from_millis(50), connector.connect()).await.is_err();
-        fs::remove_file(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
         assert!(is_waiting);
+    }
+
+    #[test]
+    fn an_option_of_libpq_that_asks_for_nothing_more_is_accepted() {
+        let parse = |options: &str| format!("postgres://db/shop?{options}\r\n").parse::<Connector>().unwrap();
+        for option in [
+            "gssencmode=disable",
+            "sslmode=allow",
+            "target_session_attrs=any",
+            "client_encoding=UTF8",
+            "connect_timeout=0",
+            "keepalives_idle=0",
+            "load_balance_hosts=random",
+            "sslsni=1&sslcompression=0&ssl_min_protocol_version=TLSv1.2",
+        ] {
+            assert_eq!(parse(option), parse(""), "{option}");
+        }
+        for option in ["ssl=true", "requiressl=1", "sslmode=require&sslnegotiation=direct"] {
+            assert_eq!(parse(option), parse("sslmode=require"), "{option}");
+        }
+        assert_eq!(parse("sslrootcert=system"), parse("sslrootcert=system&sslmode=verify-full"));
     }
 
     #[test]
     fn an_option_that_cannot_be_honoured_is_an_error() {
         for (option, message) in [
             ("sslmode=verify-full", "set sslrootcert"),
-            ("sslrootcert=system", "set sslrootcert"),
+            ("sslrootcert=system&sslmode=require", "needs sslmode=verify-full"),
             ("sslmode=verify", "sslmode must be"),
-            ("target_session_attrs=standby", "only a primary"),
-            ("connect_timeout=0", "connect_timeout must be a positive integer"),
+            ("target_session_attrs=standby", "target_session_attrs is not supported"),
+            ("connect_timeout=soon", "connect_timeout must be a positive integer"),
             ("port=1,2", "one for each host"),
-            ("sslcert=client.pem", "unknown option"),
+            ("hostaddr=db", "an IP address for each host"),
+            ("sslcert=client.pem", "sslcert is not supported"),
+            ("gssencmode=require", "leave it out, or use disable or prefer"),
+            ("sslmod=require", "unknown option"),
         ] {
             let error = format!("postgres://db/shop?{option}").parse::<Connector>().unwrap_err();
             assert!(error.to_string().contains(message), "{option}: {error}");

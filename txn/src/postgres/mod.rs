@@ -9,7 +9,7 @@
 //! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
 
 mod connector;
-mod environment;
+mod libpq;
 #[cfg(feature = "source")]
 mod outbox;
 #[cfg(feature = "source")]

@@ -85,9 +85,8 @@ impl<'a> Decoder<'a> {
             _ => return Err(Malformed),
         };
         let size = before - self.rest.len();
-        let is_short = matches!(packing, Packing::ListpackOfRedis88)
-            && UNEVEN_LIMITS.contains(&size)
-            && self.peek() == Ok(0x7f);
+        let is_short =
+            matches!(packing, Packing::ListpackOfRedis88) && UNEVEN_LIMITS.contains(&size) && self.peek() == Ok(0x7f);
         self.bytes((trailer_bytes(size) - usize::from(is_short)) as u64)?;
         Ok(element)
     }

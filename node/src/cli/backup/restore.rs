@@ -49,7 +49,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAME", requires_all = ["initial_cluster", "data_dir"])]
     name: Option<String>,
     /// Initial members, as for `triune start`. Addresses are optional
-    #[arg(long, value_name = "NAME=HOST:PORT,...", value_delimiter = ',', requires = "name")]
+    #[arg(long, value_name = "NAME=HOST:PORT,...", requires = "name")]
+    #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
     initial_cluster: Vec<String>,
     /// File with the age private key of an encrypted backup or archive
     #[arg(long, value_name = "FILE")]

@@ -56,11 +56,12 @@ impl Action {
 #[derive(Debug, Clone, Args)]
 pub(super) struct Options {
     /// Comma-separated client addresses (host:port) of the members
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(long, value_name = "ADDRESSES", default_value = "127.0.0.1:2379")]
+    #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
     #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
     /// Type of requests
-    #[arg(long, value_enum, default_value_t = Workload::Put)]
+    #[arg(long, value_enum, default_value_t = Workload::Put, ignore_case = true)]
     workload: Workload,
     /// Number of concurrent requests; with --rate, their maximum
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]

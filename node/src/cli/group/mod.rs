@@ -52,7 +52,8 @@ pub(super) enum Action {
         /// Group ID
         group: u32,
         /// All voters after the move; the first is the preferred leader
-        #[arg(long, value_name = "NAME,...", value_delimiter = ',', required = true)]
+        #[arg(long, value_name = "NAME,...", required = true)]
+        #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
         to: Vec<String>,
         /// Return without waiting for the move to complete
         #[arg(long)]

@@ -32,7 +32,8 @@ pub(super) struct Brokers {
     endpoints: Endpoints,
     /// Comma-separated Kafka addresses (host:port) of the members [default: discovered through --endpoints, or
     /// 127.0.0.1:9092]
-    #[arg(short, long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
+    #[arg(short, long, global = true, value_name = "ADDRESSES")]
+    #[arg(value_delimiter = ',', value_parser = crate::cli::trimmed)]
     brokers: Vec<String>,
     #[command(flatten)]
     credentials: Credentials,

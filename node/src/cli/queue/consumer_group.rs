@@ -300,7 +300,7 @@ fn find_share_group(client: &mut Client, id: &str) -> anyhow::Result<Option<Desc
 }
 
 fn parse_position(text: &str) -> Result<Position, &'static str> {
-    let position = match (text, text.strip_prefix('@')) {
+    let position = match (&*text.to_ascii_lowercase(), text.strip_prefix('@')) {
         ("earliest", _) => Some(Position::Offset(0)),
         ("latest", _) => Some(Position::Offset(i64::MAX)),
         (_, Some(time)) => time.parse().ok().filter(|time_ms| *time_ms >= 0).map(Position::TimeMs),

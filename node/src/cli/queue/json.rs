@@ -60,8 +60,10 @@ pub(super) fn encode((topic, partition): &Partition, record: &RawRecord) -> Valu
 
 /// Returns the record of a line, and its partition if it names one. Without a timestamp, the record gets `now_ms`.
 pub(super) fn decode(line: &[u8], now_ms: i64) -> anyhow::Result<(RawRecord, Option<i32>)> {
+    // The parser sees one line at a time, so only its column is right.
+    let invalid = |error: serde_json::Error| error.to_string().replace(" at line 1 column ", " at column ");
     let line: Line =
-        serde_json::from_slice(line).map_err(|error| anyhow!("a line is not a record in JSON: {error}"))?;
+        serde_json::from_slice(line).map_err(|error| anyhow!("it is not a record in JSON: {}", invalid(error)))?;
     let nullable = |text: Option<Text>| text.map(Text::into_bytes).transpose();
     let header = |header: Header| Ok((header.name.into_bytes()?, nullable(header.value)?));
     let record = RawRecord {
@@ -78,7 +80,7 @@ impl Text {
     fn into_bytes(self) -> anyhow::Result<Bytes> {
         match self {
             Self::Plain(text) => Ok(text.into()),
-            Self::Encoded { base64 } => Ok(BASE64_STANDARD.decode(base64).context("a line has invalid base64")?.into()),
+            Self::Encoded { base64 } => Ok(BASE64_STANDARD.decode(base64).context("it has invalid base64")?.into()),
         }
     }
 }

@@ -4,6 +4,7 @@ mod client;
 pub(super) mod consume;
 pub(super) mod consumer_group;
 mod json;
+mod lines;
 pub(super) mod produce;
 mod redrive;
 mod settings;

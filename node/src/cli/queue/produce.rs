@@ -1,7 +1,7 @@
 //! `triune produce`: appends the lines of stdin to a topic. It is idempotent, so a failover stores no line twice.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _, Read};
 use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
@@ -12,10 +12,12 @@ use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
 use triune_mq::internal::calls::{self, PRODUCE_BYTES_MAX};
 use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData};
-use triune_mq::{BATCH_BYTES_MAX, RawRecord, Sequence, partition_for_key};
+use triune_mq::{RawRecord, Sequence, partition_for_key};
+use triune_storage::text;
 
 use super::client::{Brokers, Client, Partition, Rejected, check, select_partitions};
 use super::json;
+use super::lines::{Line, Lines};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -31,7 +33,8 @@ pub(crate) struct Options {
     /// Add this header to each record. Without "=", its value is null. Can be repeated
     #[arg(short = 'H', long, value_name = "NAME=VALUE", value_parser = NonEmptyStringValueParser::new())]
     header: Vec<String>,
-    /// Parse each line in the format of `triune consume --json`, preserving partition, timestamp, key and headers
+    /// Parse each line in the format of `triune consume --json`, preserving partition, timestamp, key and headers.
+    /// Use it for binary values
     #[arg(long, conflicts_with_all = ["partition", "key_separator", "header"])]
     json: bool,
     #[command(flatten)]
@@ -76,43 +79,65 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         bar: if interactive { ProgressBar::hidden() } else { progress::bar("producing", Unit::Count("records"), None) },
     };
     let headers = Vec::from_iter(options.header.iter().map(|header| to_header(header)));
-    let result = producer.send_lines(|line| {
+    // The decoder waits for three bytes to look for a byte order mark, which nobody types.
+    let input: Box<dyn Read> = if interactive { Box::new(io::stdin()) } else { Box::new(text::decode(io::stdin())) };
+    let result = producer.send_lines(Lines::new(input), |line| {
         if options.json {
-            return json::decode(&line, now_ms());
+            return if line.trim_ascii().is_empty() { Ok(None) } else { json::decode(&line, now_ms()).map(Some) };
         }
-        Ok((RawRecord { headers: headers.clone(), ..to_record(line, options.key_separator.as_deref()) }, None))
+        Ok(Some((RawRecord { headers: headers.clone(), ..to_record(line, options.key_separator.as_deref()) }, None)))
     });
     result.with_context(|| format!("stopped after {} acknowledged records", producer.bar.position()))
 }
 
 impl Producer {
-    /// `parse` returns the record of a line, and its partition if the line names one.
-    fn send_lines(&mut self, parse: impl Fn(Bytes) -> anyhow::Result<(RawRecord, Option<i32>)>) -> anyhow::Result<()> {
-        let mut input = BufReader::with_capacity(PRODUCE_BYTES_MAX, io::stdin());
+    /// `parse` returns the record of a line if it has one, and its partition if the line names one. After a bad line,
+    /// all earlier ones are stored.
+    fn send_lines(
+        &mut self,
+        mut lines: Lines<impl Read>,
+        parse: impl Fn(Bytes) -> anyhow::Result<Option<(RawRecord, Option<i32>)>>,
+    ) -> anyhow::Result<()> {
         loop {
-            // The next read may block, and the lines so far must not wait for it.
-            if !input.buffer().contains(&b'\n') {
+            // The lines so far must not wait for more input.
+            if lines.may_block() {
                 self.flush()?;
             }
-            let mut line = Vec::new();
-            if input.by_ref().take(BATCH_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
-                return Ok(());
+            let placed = match lines.next() {
+                Ok(None) => return self.flush(),
+                Ok(Some(Line::Text(line))) => parse(line).and_then(|it| it.map(|it| self.place(it)).transpose()),
+                Ok(Some(Line::Withheld)) => continue,
+                Err(error) => Err(error),
+            };
+            match placed {
+                Ok(Some((partition, record))) => self.push(partition, record)?,
+                Ok(None) => {}
+                Err(error) => {
+                    self.flush()?;
+                    return Err(error.context(format!("line {}", lines.number)));
+                }
             }
-            line.pop_if(|last| *last == b'\n');
-            ensure!(line.len() <= BATCH_BYTES_MAX, "a line is longer than {BATCH_BYTES_MAX} bytes");
-            let (record, partition) = parse(line.into())?;
-            let partition = partition.unwrap_or_else(|| self.choose_partition(&record));
-            ensure!(
-                self.partitions.contains(&partition),
-                "the topic has no partition {partition}; create it with more partitions"
-            );
-            let bytes = calls::encoded_bytes_max(&record);
-            if self.pending_bytes + bytes > PRODUCE_BYTES_MAX {
-                self.flush()?;
-            }
-            self.pending_bytes += bytes;
-            self.pending.entry(partition).or_default().push(record);
         }
+    }
+
+    /// Finds the partition of a record.
+    fn place(&mut self, (record, partition): (RawRecord, Option<i32>)) -> anyhow::Result<(i32, RawRecord)> {
+        let partition = partition.unwrap_or_else(|| self.choose_partition(&record));
+        ensure!(
+            self.partitions.contains(&partition),
+            "the topic has no partition {partition}; create it with more partitions"
+        );
+        Ok((partition, record))
+    }
+
+    fn push(&mut self, partition: i32, record: RawRecord) -> anyhow::Result<()> {
+        let bytes = calls::encoded_bytes_max(&record);
+        if self.pending_bytes + bytes > PRODUCE_BYTES_MAX {
+            self.flush()?;
+        }
+        self.pending_bytes += bytes;
+        self.pending.entry(partition).or_default().push(record);
+        Ok(())
     }
 
     fn choose_partition(&mut self, record: &RawRecord) -> i32 {

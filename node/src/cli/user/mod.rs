@@ -189,10 +189,7 @@ impl User {
             // Letters and digits need no quoting in a URL or a shell.
             return Ok(BASE64_STANDARD.encode(random).replace(['+', '/'], ""));
         };
-        let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        let password = text.trim_end_matches(['\r', '\n']);
-        ensure!(password.lines().count() == 1, "{} must have one line with the password", file.display());
-        Ok(password.to_owned())
+        triune_storage::text::read_secret(file).with_context(|| format!("cannot use {}", file.display()))
     }
 }
 

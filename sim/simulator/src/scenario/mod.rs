@@ -81,7 +81,7 @@ pub fn list() -> impl Iterator<Item = (String, String)> {
 pub fn run(name_or_path: &str) -> Result<Timeline, Error> {
     let is_named = names().iter().any(|name| name == name_or_path);
     let path = if is_named { path_of(name_or_path) } else { PathBuf::from(name_or_path) };
-    match fs::read_to_string(&path) {
+    match triune_storage::text::read_to_string(&path) {
         Ok(text) => run_script(&text),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Err(Error::Unknown { name: name_or_path.to_owned() }),
         Err(cause) => Err(Error::Read { path, cause }),

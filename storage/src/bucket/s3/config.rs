@@ -1,8 +1,8 @@
 //! The settings and the access key in AWS's variables and files.
 
+use std::env;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::{env, fs};
 
 use async_trait::async_trait;
 use object_store::CredentialProvider;
@@ -50,7 +50,8 @@ pub(super) fn read() -> Result<Vec<(Key, String)>, String> {
     let files = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
     let paths =
         files.map(|(name, path)| env::var_os(name).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(path))));
-    let texts: Vec<_> = paths.iter().flatten().flat_map(fs::read_to_string).collect();
+    let contents = paths.iter().flatten().flat_map(|path| crate::text::read(path));
+    let texts = Vec::from_iter(contents.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
     let variables =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let variables =

@@ -14,6 +14,7 @@ use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{Kind, Stream, starts_tls};
+use crate::tls_errors::{Explained, explain};
 
 /// A member's TLS settings. They are requested for each new connection, so they may change at any time.
 pub trait PeerTls: Debug + Send + Sync {
@@ -42,7 +43,7 @@ impl Stream {
             socket.write_all(plain_reply).await?;
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the other end does not use TLS"));
         }
-        let mut session = Box::pin(TlsAcceptor::from(config).accept(socket)).await?;
+        let mut session = Box::pin(TlsAcceptor::from(config).accept(socket)).await.map_err(explain)?;
         session.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Ok(Self(Kind::Tls(Box::new(session.into()))))
     }
@@ -53,7 +54,8 @@ impl Stream {
     /// If the handshake fails. With TLS 1.3, a rejected client certificate fails the first read instead.
     pub async fn connect_tls(socket: TcpStream, config: Arc<ClientConfig>, addr: &str) -> io::Result<Self> {
         let name = server_name(addr)?;
-        let mut session = Box::pin(TlsConnector::from(config).connect(name, ReadAhead::new(socket))).await?;
+        let connecting = TlsConnector::from(config).connect(name, ReadAhead::new(socket));
+        let mut session = Box::pin(connecting).await.map_err(explain)?;
         session.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Ok(Self(Kind::Tls(Box::new(session.into()))))
     }
@@ -68,7 +70,7 @@ impl Stream {
         let certificate = self.peer_certificate().ok_or(rustls::Error::NoCertificatesPresented);
         match certificate.and_then(|certificate| tls.authorize(certificate)) {
             Ok(()) => Ok(self),
-            Err(error) => Err(io::Error::other(format!("the other end is not a member: {error}"))),
+            Err(error) => Err(io::Error::other(format!("the other end is not a member: {}", Explained(error)))),
         }
     }
 }

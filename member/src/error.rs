@@ -38,7 +38,7 @@ pub enum StateError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the data was written by an earlier build of Triune, in a format that this build cannot read; it was not changed. \
-    Use that build to export the data and import it into a new cluster, or start with an empty data directory"
+    Run `triune backup` with 0.4.0 and `triune restore` with this build, or start with an empty data directory"
 )]
 pub struct OlderFormat;
 

@@ -116,8 +116,8 @@ pub enum IdentityError {
     /// An earlier build created this directory, in a format that cannot be read. Move the data with that build.
     #[error(
         "identity: the data directory has format {found}, from an earlier build, and this one reads only format \
-         {supported}. Nothing was changed. Start with an empty directory, and copy the data from a server that runs \
-         the earlier build"
+         {supported}. Nothing was changed. Run `triune backup` with 0.4.0 and `triune restore` with this build, \
+         or start with an empty data directory"
     )]
     Outdated { found: u16, supported: u16 },
     /// The file is corrupt. Set the directory aside and rejoin with a new disk id.

@@ -24,7 +24,11 @@ from support.cluster import FIRST_DATA_GROUP, MEMBERS, PORTS, SIZE, Cluster
 
 FLAGS = ["--protocol=raft,2000=paxos,2001=zab"]
 FIXTURES = ROOT / "tests/fixtures"
-RELEASES = sorted(FIXTURES.glob("*"), key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)])
+# Only its backups can be read, and they have no jobs.
+RELEASE_0_4 = FIXTURES / "0.4.0"
+RELEASES = sorted(
+    set(FIXTURES.glob("*")) - {RELEASE_0_4}, key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)]
+)
 NAMES = [f"m{member}" for member in MEMBERS]
 YEAR_2100_MS = 4_102_444_800_000
 CENTURY_MS = 100 * 365 * 24 * 3_600_000
@@ -171,7 +175,7 @@ def fill(cluster, phase):
     assert "ERROR" not in replies, replies
 
 
-def contents(cluster):
+def contents(cluster, has_jobs=True):
     """Reads all that `fill` has written, as lines of text."""
     lines = []
     for phase in PHASES:
@@ -184,18 +188,19 @@ def contents(cluster):
         reads += [f"GET {phase}:d", f"TXN.CURSOR {phase}", f"FCALL {phase} 0"]
         lines += [f"{read} = {reply}" for read, reply in zip(reads, redis(cluster, reads).splitlines(), strict=True)]
 
-        for topic in f"{phase}-plain", f"{phase}-compacted", f"dlq.{phase}-jobs":
+        for topic in [f"{phase}-plain", f"{phase}-compacted"] + [f"dlq.{phase}-jobs"] * has_jobs:
             consumer = ["kcat", "-C", "-e", "-q", "-b", cluster.addresses("kafka")[0], "-t", topic]
             lines += sorted(run(*consumer, "-f", "%t %p %o %T %k %h %s\\n").splitlines())
-        for group in phase, f"{phase}-jobs":
-            lines += [" ".join(triune(cluster, f"consumer-group describe {group}").splitlines()[-1].split())]
+        for group in [phase] + [f"{phase}-jobs"] * has_jobs:
+            first_partition = triune(cluster, f"consumer-group describe {group}").splitlines()[2]
+            lines += [" ".join(first_partition.split())]
         entries = json.loads(triune(cluster, f"audit {phase}-plain --json"))["entries"]
         lines += [f"{entry['time_ms']} {entry['operation']} {entry['target']}" for entry in entries]
     return "".join(f"{line.strip()}\n" for line in lines)
 
 
 def check_contents(fixture, cluster, what):
-    expected, found = (fixture / "contents.txt").read_text(), contents(cluster)
+    expected, found = (fixture / "contents.txt").read_text(), contents(cluster, fixture != RELEASE_0_4)
     assert found == expected, f"{what}:\n" + "".join(unified_diff(expected.splitlines(True), found.splitlines(True)))
     print(f"{fixture.name}: {what} has the released contents")
 

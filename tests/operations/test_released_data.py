@@ -2,12 +2,25 @@
 
 import subprocess
 
+import psycopg
 import pytest
+from confluent_kafka import ShareConsumer
 
 from operations import killed_members, released_data
-from operations.released_data import NAMES, RELEASES, check_contents, new_cluster, restore, triune, unpack
+from operations.released_data import (
+    NAMES,
+    RELEASE_0_4,
+    RELEASES,
+    check_contents,
+    new_cluster,
+    redis,
+    restore,
+    triune,
+    unpack,
+)
 from support.cluster import TIMEOUT_SECONDS
 from support.isolation import PRIVATE_NETWORK
+from support.postgres import migration
 
 pytestmark = [pytest.mark.isolated(*PRIVATE_NETWORK), pytest.mark.usefixtures("binary")]
 
@@ -56,6 +69,43 @@ def test_directories_archive_and_backup(release, tmp_path):
 @pytest.fixture
 def database_url(new_postgres):
     return killed_members.socket_url(new_postgres(*killed_members.POSTGRES_SETTINGS))
+
+
+@pytest.mark.case("gate", members=1)
+@pytest.mark.case("long", members=3)
+@pytest.mark.case("long", members=5)
+def test_backup_of_0_4(members):
+    check_backup(RELEASE_0_4, members)
+
+
+@pytest.mark.gate
+def test_backup_of_0_4_with_jobs_delays_and_a_source(database_url):
+    """0.4.0 wrote it with two data groups, a sharded database 0, and an open transaction in partition 1 of `orders`."""
+    with new_cluster(1) as cluster, psycopg.connect(database_url, autocommit=True) as database:
+        restore(RELEASE_0_4 / "more.backup", cluster)
+        database.execute(migration())
+        cluster.flags.append(f"--source=shop={database_url}")
+        cluster.start_all()
+
+        once = ["MULTI", "TXN.ONCE order-17", "SET order:17 twice", "EXEC"]
+        assert "COMMITTED" in redis(cluster, once)
+        assert redis(cluster, ["KV.GET order/17"]).count('"paid"') == 1
+        replies = redis(cluster, ["AUTH anna secret", "GET order:17", "GET other"]).splitlines()
+        assert replies[:2] == ['"OK"', '"paid"']
+        assert "NOPERM" in replies[2]
+        assert triune(cluster, "consume later") == "in 2100\n"
+
+        worker = ShareConsumer({"bootstrap.servers": cluster.addresses("kafka")[0], "group.id": "jobs"})
+        worker.subscribe(["jobs"])
+        jobs = cluster.until("the unfinished job arrives", lambda: list(worker.poll(1)))
+        assert [job.value() for job in jobs] == [b"released"]
+        worker.close()
+
+        cluster.until("the source stops at the new schema", lambda: "stopped" in triune(cluster, "source list"))
+        triune(cluster, "source resume shop")
+        database.execute("SELECT triune.publish('orders', 'key', 'sql 3', partition => 0)")
+        cluster.until("the source continues", lambda: "sql 3" in triune(cluster, "consume orders"))
+        assert triune(cluster, "consume orders").splitlines() == [f"sql {n}" for n in range(4)]
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)

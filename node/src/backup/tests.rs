@@ -89,10 +89,10 @@ fn etcd_gets_a_row_for_each_deleted_key() {
 #[test]
 fn a_backup_of_an_earlier_format_is_rejected_with_advice() {
     let [mut file, _] = files();
-    for version in *b"12345" {
+    for version in *b"123467" {
         file[Header::MAGIC.len()] = version;
         let error = Verified::check(&mut Cursor::new(&file)).unwrap_err().to_string();
-        assert!(error.contains("earlier build") && error.contains("export the data"), "{error}");
+        assert!(error.contains("earlier build") && error.contains("with 0.4.0"), "{error}");
     }
 }
 

@@ -39,9 +39,7 @@ impl TieredCheck {
         backup: Verified,
         stores: &StoreList,
     ) -> anyhow::Result<()> {
-        // An etcd snapshot has no queue.
-        let Verified::Triune(backup) = backup else { return Ok(()) };
-        for group in backup.header.all_groups() {
+        for group in backup.groups() {
             let list = MemStore::new();
             let mut importer = Importer::new(&list);
             backup.read_rows(file, stores, group, &mut |row| {

@@ -34,7 +34,7 @@ pub enum ArchiveError {
     /// Use the build that has written the archive.
     #[error(
         "the object {key} was written by an earlier build of Triune, in a format that this build cannot read; the \
-         archive was not changed. Restore it with that build, export the data, and import it into a new cluster"
+         archive was not changed. Restore it with 0.4.0, run `triune backup` there, and restore that file with this build"
     )]
     Older { key: String },
     /// Choose another time or another URL. The text says which.

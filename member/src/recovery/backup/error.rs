@@ -42,8 +42,8 @@ pub enum FileError {
     Unrecognized,
     /// The file has a format from before the oldest that this build reads.
     #[error(
-        "the backup was written by an earlier build of Triune, in a format that this build cannot read; it was not \
-         changed. Restore it with that build, export the data, and import it into a new cluster"
+        "the backup was written by an earlier build of Triune, in a format that this program cannot read; it was not \
+         changed. `triune restore` converts a backup that was taken with 0.4.0"
     )]
     Older,
     /// This program cannot restore the file, for this reason.

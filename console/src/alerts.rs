@@ -57,6 +57,7 @@ alerts! {
     LimitNear,
     ConsumerGroupStuck,
     RecordsHeld,
+    DelayTargetMissing,
     SourceStalled,
     SourceRejections,
     TrackingFailing,

@@ -1,4 +1,5 @@
-//! Finds consumer groups that do not advance, and share groups that hold records past their retention.
+//! Finds consumer groups that do not advance, share groups that hold records past their retention, and delay topics
+//! that cannot deliver theirs.
 //!
 //! The leader of group 0 samples the lag report. [`Backlogs`] picks the suspects from it without any I/O, and a read of
 //! each suspect's next records confirms the problem. A new leader starts its measurements again.
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use triune_listener::http::Visitor;
 use triune_mq::internal::api::{Inspector, PageAt};
-use triune_mq::internal::consumer_group::ConsumerGroupLag;
+use triune_mq::internal::consumer_group::LagReport;
 
 use crate::alerts::Alert;
 use crate::report::{Problem, Restart};
@@ -18,8 +19,8 @@ use crate::text::visible;
 /// Where each group with lag was at the last sample.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs {
-    /// The offset, and the uptime at which it was first seen with lag.
-    positions: BTreeMap<Place, (i64, Duration)>,
+    /// The committed offset, and the uptime at which it was first seen with lag.
+    positions: BTreeMap<Place, (Option<i64>, Duration)>,
 }
 
 /// A consumer group or share group in one partition.
@@ -42,6 +43,8 @@ struct Suspect {
 enum Kind {
     /// A consumer group is stuck, unless its lag has no record to consume.
     Stuck,
+    /// The same, in a partition in which it has never committed.
+    NeverCommitted,
     /// A share group holds records, if the first one is older than this.
     Holding { retention_ms: u64 },
 }
@@ -52,8 +55,9 @@ impl Backlogs {
         // A visitor without an account may read everything.
         let visitor = Visitor::default();
         let report = queue.lag(&visitor).await.ok()?;
-        let mut problems = Vec::new();
-        for suspect in self.sample(&report.groups, uptime) {
+        let stranded = queue.stranded_delay_topics().await?.into_iter().take(PROBLEMS_MAX / 2);
+        let mut problems = Vec::from_iter(stranded.map(|(topic, target)| stranded_problem(member, &topic, &target)));
+        for suspect in self.sample(&report, uptime) {
             if problems.len() < PROBLEMS_MAX && suspect.is_confirmed(queue, &visitor).await == Some(true) {
                 problems.push(suspect.problem(member));
             }
@@ -62,32 +66,40 @@ impl Backlogs {
     }
 
     /// Returns the suspects, those that have not moved for longest first.
-    fn sample(&mut self, groups: &[ConsumerGroupLag], uptime: Duration) -> Vec<Suspect> {
+    fn sample(&mut self, report: &LagReport, uptime: Duration) -> Vec<Suspect> {
         let before = std::mem::take(&mut self.positions);
         let mut suspects = Vec::new();
-        for group in groups {
-            let partitions = group.topics.iter().flat_map(|(topic, all)| all.iter().map(move |at| (topic, at)));
+        for group in report.groups.iter().filter(|group| group.is_share_group || group.members > 0) {
+            let topics = group.topics.iter().filter(|topic| topic.lag > 0);
+            let partitions = topics.flat_map(|it| report.partitions(group, it).into_iter().map(|at| (&it.name, at)));
             for (topic, at) in partitions.filter(|(_, at)| at.lag > 0) {
-                let kind = match at.held_after_ms {
-                    Some(retention_ms) => Kind::Holding { retention_ms },
-                    None if !group.is_share_group && group.members > 0 => Kind::Stuck,
-                    None => continue,
+                let kind = match (at.held_after_ms, at.committed) {
+                    (Some(retention_ms), _) => Kind::Holding { retention_ms },
+                    _ if group.is_share_group => continue,
+                    (None, Some(_)) => Kind::Stuck,
+                    (None, None) => Kind::NeverCommitted,
                 };
                 let place = Place { group: group.id.clone(), topic: topic.clone(), partition: at.partition };
                 let unmoved = before.get(&place).filter(|(offset, _)| *offset == at.committed);
                 let since = unmoved.map_or(uptime, |(_, since)| *since);
                 let waited = uptime.saturating_sub(since);
-                if kind != Kind::Stuck || waited >= STUCK_AFTER {
-                    suspects.push(((waited, at.lag), Suspect { place: place.clone(), offset: at.committed, kind }));
+                if kind.is_holding() || waited >= STUCK_AFTER {
+                    suspects.push(((waited, at.lag), Suspect { place: place.clone(), offset: at.first_unread, kind }));
                 }
                 self.positions.insert(place, (at.committed, since));
             }
         }
         // Each kind has its own share of the reads. A lag of 1 is often only a marker, so it comes last.
         suspects.sort_by_key(|((waited, lag), _)| Reverse((*lag > 1, *waited)));
-        let (stuck, holding): (Vec<_>, Vec<_>) =
-            suspects.into_iter().map(|(_, suspect)| suspect).partition(|suspect| suspect.kind == Kind::Stuck);
+        let (holding, stuck): (Vec<_>, Vec<_>) =
+            suspects.into_iter().map(|(_, suspect)| suspect).partition(|suspect| suspect.kind.is_holding());
         stuck.into_iter().take(SUSPECTS_MAX).chain(holding.into_iter().take(SUSPECTS_MAX)).collect()
+    }
+}
+
+impl Kind {
+    const fn is_holding(self) -> bool {
+        matches!(self, Self::Holding { .. })
     }
 }
 
@@ -131,6 +143,13 @@ impl Suspect {
                     shell_word(&name)
                 ),
             ),
+            Kind::NeverCommitted => (
+                Alert::ConsumerGroupStuck,
+                format!("The consumer group {name} has members, but has never committed in partition {partition} of {topic}"),
+                "Check the logs of its consumers, and that they commit. If they start at the latest record, this ends with \
+                 their first commit there."
+                    .to_owned(),
+            ),
             Kind::Holding { .. } => (
                 Alert::RecordsHeld,
                 format!(
@@ -142,6 +161,16 @@ impl Suspect {
             ),
         };
         Problem { alert: alert.name().into(), restart: Restart::Safe, text, advice, members: vec![member.into()] }
+    }
+}
+
+fn stranded_problem(member: &str, topic: &str, target: &str) -> Problem {
+    Problem {
+        alert: Alert::DelayTargetMissing.name().into(),
+        restart: Restart::Safe,
+        text: format!("The delay topic {topic} cannot deliver its records, because its target {target} is gone"),
+        advice: format!("They wait, and are delivered after `triune topic create {target}`. Or delete {topic} too."),
+        members: vec![member.into()],
     }
 }
 
@@ -161,22 +190,33 @@ const PROBLEMS_MAX: usize = 20;
 
 #[cfg(test)]
 mod tests {
-    use triune_mq::internal::consumer_group::PartitionLag;
+    use triune_mq::internal::consumer_group::{ConsumerGroupLag, PartitionLag, TopicLag};
 
     use super::*;
 
-    fn group(members: usize, committed: i64, lag: i64) -> ConsumerGroupLag {
-        let at = PartitionLag { partition: 2, committed, lag, discarded: 0, held_after_ms: None };
-        ConsumerGroupLag {
-            id: "billing".into(),
-            is_share_group: false,
-            members,
-            topics: vec![("orders".into(), vec![at])],
-        }
+    fn group(members: usize, offset: i64, lag: i64) -> ConsumerGroupLag {
+        let at =
+            PartitionLag { partition: 2, committed: Some(offset), first_unread: offset, lag, ..Default::default() };
+        let topics = vec![TopicLag { name: "orders".into(), lag, started: vec![at] }];
+        ConsumerGroupLag { id: "billing".into(), is_share_group: false, members, topics }
     }
 
     fn sample(backlogs: &mut Backlogs, group: ConsumerGroupLag, seconds: u64) -> Vec<Suspect> {
-        backlogs.sample(&[group], Duration::from_secs(seconds))
+        let mut report = LagReport::default();
+        report.topics = vec![("orders".into(), vec![0..0, 0..0, 5..10])];
+        report.groups = vec![group];
+        backlogs.sample(&report, Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn a_group_with_members_that_never_commits_is_stuck() {
+        let mut backlogs = Backlogs::default();
+        let mut group = group(1, 0, 5);
+        group.topics[0].started.clear();
+        assert!(sample(&mut backlogs, group.clone(), 0).is_empty());
+        let suspects = sample(&mut backlogs, group, 300);
+        assert_eq!((suspects.len(), suspects[0].offset), (1, 5));
+        assert!(suspects[0].problem("m1").text.contains("has never committed in partition 2 of orders"));
     }
 
     #[test]
@@ -208,7 +248,7 @@ mod tests {
             assert!(sample(&mut backlogs, workers.clone(), seconds).is_empty());
         }
         workers.members = 0;
-        workers.topics[0].1[0].held_after_ms = Some(100);
+        workers.topics[0].started[0].held_after_ms = Some(100);
         let suspects = sample(&mut backlogs, workers, 630);
         assert_eq!((suspects[0].offset, suspects[0].kind), (7, Kind::Holding { retention_ms: 100 }));
         assert_eq!(suspects[0].problem("m1").alert, "TriuneRecordsHeld");

@@ -104,6 +104,9 @@ pub struct Member {
     /// When its process started, as Unix time in ms. Omitted from the JSON form.
     #[serde(skip)]
     pub started_at_ms: Option<u64>,
+    /// The URL of its console. Omitted from the JSON form.
+    #[serde(skip)]
+    pub console_url: Option<String>,
 }
 
 /// A member's latest report.
@@ -211,6 +214,7 @@ impl Member {
             peer_addr: record.peer_addr.clone(),
             version: record.version.clone(),
             zone: record.zone().map(str::to_owned),
+            console_url: report.and_then(|report| report.console_url.clone()),
             role: report.map_or(silent, |report| report.role),
             groups_led: report.map(|report| report.groups_led),
             lag: report.and_then(lag),

@@ -57,6 +57,12 @@ impl Console {
         host.spawn(Arc::clone(&self.0.status_poll.recorder).watch_sources(self.0.sources.clone()));
     }
 
+    /// Tells the other members where a browser reaches this console. A page of theirs links to it when they fail. Only the
+    /// first call counts.
+    pub fn advertise(&self, url: String) {
+        self.0.status_poll.recorder.console_url.get_or_init(|| url);
+    }
+
     /// Polls all members, and waits up to a second for them. Concurrent calls share the work. The caller checks
     /// permissions.
     pub async fn cluster(&self) -> Arc<Cluster> {

@@ -1,6 +1,7 @@
 //! Pretty-prints JSON. It changes only the white space, so names keep their order and numbers all their digits.
 
 use serde::de::IgnoredAny;
+use triune_listener::escapes::is_hidden;
 
 /// Indents an object or an array. Returns `None` for any other bytes, and if the result would be too long for a page.
 pub(crate) fn pretty(bytes: &[u8]) -> Option<String> {
@@ -41,22 +42,22 @@ pub(crate) fn pretty(bytes: &[u8]) -> Option<String> {
             _ => text.push(char),
         }
         // Deep nesting makes the indentation far larger than the input.
-        if text.len() > BYTES_MAX {
+        if text.len() > GROWTH_MAX * bytes.len().max(512) {
             return None;
         }
     }
     Some(text)
 }
 
-/// Copies a string whose opening quote was just read. It escapes invisible characters, which can disguise a text.
+/// Copies a string whose opening quote was just read. It escapes hidden characters, which can disguise a text.
 fn copy_string(chars: &mut impl Iterator<Item = char>, text: &mut String) {
     text.push('"');
     while let Some(char) = chars.next() {
         match char {
             '"' => break,
             '\\' => text.extend([char].into_iter().chain(chars.next())),
-            '\'' => text.push(char),
-            _ => text.extend(char.escape_debug()),
+            _ if is_hidden(char) => text.push_str(&format!("\\u{:04x}", u32::from(char))),
+            _ => text.push(char),
         }
     }
     text.push('"');
@@ -67,8 +68,10 @@ fn begin_line(depth: usize, text: &mut String) {
     text.extend(std::iter::repeat_n("  ", depth));
 }
 
-/// The maximum size of the input and of the output.
-const BYTES_MAX: usize = 64 << 10;
+/// The maximum size of the input.
+pub(crate) const BYTES_MAX: usize = 64 << 10;
+/// How many times as large the output may be.
+const GROWTH_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -88,7 +91,18 @@ mod tests {
             "}",
         ];
         assert_eq!(pretty(json.as_bytes()).unwrap(), lines.join("\n"));
-        assert!(pretty("[\"\u{202e}\"]".as_bytes()).unwrap().contains(r"\u{202e}"));
+    }
+
+    #[test]
+    fn the_result_is_the_same_json() {
+        let json = "[\"re\u{301}sume\u{301} नमस्ते ❤️\u{a0}\", \"\u{202e}\u{7f}\"]";
+        let text = pretty(json.as_bytes()).unwrap();
+        assert!(text.contains("re\u{301}sume\u{301} नमस्ते ❤️\u{a0}") && text.contains(r"\u202e\u007f"), "{text}");
+        assert_eq!(
+            serde_json::from_str::<Vec<String>>(&text).unwrap(),
+            serde_json::from_str::<Vec<String>>(json).unwrap()
+        );
+        assert!(pretty(format!("[{}0]", r#"{"a":{"b":1}},"#.repeat(4_200)).as_bytes()).is_some());
     }
 
     #[test]

@@ -62,6 +62,7 @@ mod start_checker;
 mod status_poll;
 mod text;
 mod trends;
+mod value;
 
 pub use alerts::Alert;
 pub use archive::{Archive, StandbyMember};
@@ -72,6 +73,7 @@ pub use console::Console;
 pub use fault_tolerance::FaultTolerance;
 pub use groups::{Group, Groups, MemberLoad};
 pub use overview::overview_html;
+pub use pages::not_found;
 pub use report::{Event, Point, Problem, Restart, Role, Source};
 pub use requests::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
 pub use settings::{Configuration, SharedSetting, SharedSettings, StartFiles, UnusableFile};

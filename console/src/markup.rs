@@ -1,9 +1,8 @@
-//! Shared page components: tables, stats, and stored keys and values. `console.css` styles them.
+//! Shared page components: tables, stats and keys. `console.css` styles them.
 
 use maud::{Markup, Render, html};
 
-use crate::json;
-use crate::text::{excerpt, preview, visible};
+use crate::text::{preview, visible};
 
 /// A column of a [`table`], with its heading.
 #[derive(Clone, Copy)]
@@ -133,27 +132,3 @@ pub(crate) fn key(bytes: &[u8]) -> Markup {
 pub(crate) fn escaped_key(text: &str) -> Markup {
     html! { code.key { (text) } }
 }
-
-/// The initial state of a [`value`] that does not fit on one line.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Details {
-    Collapsed,
-    Expanded,
-}
-
-/// Renders a stored value. JSON or a long value shows a preview that expands to the formatted value.
-pub(crate) fn value(bytes: &[u8], details: Details) -> Markup {
-    let whole = match json::pretty(bytes) {
-        Some(json) => Some(html! { pre { (json) } }),
-        None if bytes.len() > LINE_BYTES_MAX => Some(html! { pre.wrapped { (excerpt(bytes, VALUE_BYTES_MAX)) } }),
-        None => None,
-    };
-    let line = html! { code { (excerpt(bytes, LINE_BYTES_MAX)) } };
-    html! {
-        @if let Some(whole) = whole { details open[details == Details::Expanded] { summary { (line) } (whole) } } @else { (line) }
-    }
-}
-
-const LINE_BYTES_MAX: usize = 160;
-/// How much a page shows of a value that is not JSON.
-const VALUE_BYTES_MAX: usize = 16 << 10;

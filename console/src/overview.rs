@@ -16,6 +16,12 @@ use crate::text::{count, utc};
 pub fn overview_html(cluster: &Cluster) -> String {
     let plotter = Plotter::new(cluster);
     let page = html! {
+        // `live.js` shows these when this member stops responding.
+        span id="consoles" hidden {
+            @for member in cluster.members.iter().filter(|member| member.name != cluster.seen_from) {
+                @if let Some(url) = &member.console_url { " " a href=(url) { (member.name) " (" (url) ")" } }
+            }
+        }
         div.headline { (figures(of_cluster(cluster))) }
         @for problem in &cluster.problems {
             div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) @if problem.restart != Restart::Safe { "; a restart is unsafe" } } br; (prose(&problem.advice)) }

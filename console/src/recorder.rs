@@ -4,8 +4,8 @@
 //! state. Events are the differences between two samples, such as a new leader or a resolved problem.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join3};
@@ -59,6 +59,7 @@ pub(crate) struct Recorder {
     events: Mutex<VecDeque<Event>>,
     /// The cluster's name at the last sample.
     pub(crate) cluster_name: Mutex<String>,
+    pub(crate) console_url: OnceLock<String>,
     /// `None` if this member has no sources.
     source_history: Mutex<Option<SourceHistory>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
@@ -102,6 +103,7 @@ impl Recorder {
             client_commits: Mutex::default(),
             events: Mutex::default(),
             cluster_name: Mutex::default(),
+            console_url: OnceLock::new(),
             source_history: Mutex::default(),
             source_reports: Mutex::default(),
             backlog_problems: Mutex::default(),
@@ -194,6 +196,7 @@ impl Recorder {
         let (sources, source_lags) = sources.unwrap_or_default();
         Report {
             cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
+            console_url: self.console_url.get().cloned(),
             role,
             group_positions: hosted.iter().map(|group| (group.group, (group.commit, group.applied))).collect(),
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),

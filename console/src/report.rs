@@ -15,6 +15,8 @@ use crate::settings::SharedSettings;
 #[serde(default)]
 pub(crate) struct Report {
     pub(crate) cluster_name: String,
+    /// Where a browser reaches the member's console, if it serves one.
+    pub(crate) console_url: Option<String>,
     pub(crate) role: Role,
     /// For each group that the member hosts, the last index that is known to be committed, and the last one applied.
     pub(crate) group_positions: BTreeMap<u32, (u64, u64)>,

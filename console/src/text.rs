@@ -1,8 +1,7 @@
 //! Formats numbers, times and stored bytes for display. The results are plain text, which the templates escape.
 
-use std::fmt::Write as _;
-
 use time::{Date, Month, OffsetDateTime};
+use triune_listener::escapes::{escape, push_visible};
 
 /// Groups the digits in threes.
 pub(crate) fn count(number: impl Into<i128>) -> String {
@@ -76,33 +75,30 @@ pub(crate) fn parse_utc(text: &str) -> Option<i64> {
     Some(date.with_hms(hour, minute, second).ok()?.assume_utc().unix_timestamp() * 1_000)
 }
 
-/// Shows the beginning of stored bytes. What is not printable text is escaped as in Rust.
+/// Shows the beginning of a name, such as a key, in the form that the console's search fields accept.
 pub(crate) fn preview(bytes: &[u8]) -> String {
-    excerpt(bytes, PREVIEW_BYTES_MAX)
+    let start = beginning(bytes, PREVIEW_BYTES_MAX);
+    if start.len() < bytes.len() {
+        format!("{}… ({})", escape(start), size(bytes.len() as u64))
+    } else {
+        escape(start)
+    }
 }
 
-/// Like [`preview`], for at most `bytes_max` bytes.
-pub(crate) fn excerpt(bytes: &[u8], bytes_max: usize) -> String {
+/// Returns at most `bytes_max` bytes, and does not split a character.
+pub(crate) fn beginning(bytes: &[u8], bytes_max: usize) -> &[u8] {
     let is_inside_char = |at: &usize| bytes.get(*at).is_some_and(|byte| byte & 0xc0 == 0x80);
     let end = (bytes_max.saturating_sub(3)..=bytes_max).rev().find(|at| !is_inside_char(at)).unwrap_or(bytes_max);
-    let mut text = String::new();
-    for chunk in bytes.get(..end).unwrap_or(bytes).utf8_chunks() {
-        for char in chunk.valid().chars() {
-            if matches!(char, '"' | '\'') { text.push(char) } else { text.extend(char.escape_debug()) }
-        }
-        let _infallible = write!(text, "{}", chunk.invalid().escape_ascii());
-    }
-    if bytes.len() > end { format!("{text}… ({})", size(bytes.len() as u64)) } else { text }
+    bytes.get(..end).unwrap_or(bytes)
 }
 
-/// Escapes the invisible characters of a message, such as those that reverse the direction of text. Backslashes stay,
-/// because a message may have escaped what it quotes.
-pub(crate) fn visible(message: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_graphic() || char.is_ascii_whitespace();
-    message
-        .chars()
-        .map(|char| if is_plain(char) { char.to_string() } else { char.escape_debug().to_string() })
-        .collect()
+/// Escapes the hidden characters of a text, such as those that reverse its direction. Line breaks and tabs stay.
+pub(crate) fn visible(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for char in text.chars() {
+        if matches!(char, '\n' | '\r' | '\t') { shown.push(char) } else { push_visible(&mut shown, char) }
+    }
+    shown
 }
 
 const PREVIEW_BYTES_MAX: usize = 1_024;
@@ -141,8 +137,9 @@ mod tests {
 
     #[test]
     fn invisible_characters_and_invalid_bytes_are_escaped() {
-        assert_eq!(preview(&["\"é\n\u{202e}".as_bytes(), b"\xff"].concat()), r#""é\n\u{202e}\xff"#);
+        assert_eq!(preview(&["\"é\n\u{202e}".as_bytes(), b"\xff"].concat()), r#""é\x0a\u{202e}\xff"#);
         assert!(preview(&[b'a'; 4_096]).ends_with("a… (4 KiB)"));
-        assert_eq!(excerpt("aéé".as_bytes(), 4), "aé… (5 B)");
+        assert_eq!(beginning("aéé".as_bytes(), 4), "aé".as_bytes());
+        assert_eq!(visible("नमस्ते\n\u{202e}"), "नमस्ते\n\\u{202e}");
     }
 }

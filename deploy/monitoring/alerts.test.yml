@@ -371,6 +371,7 @@ tests:
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneBackgroundWorkFailing"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneConsumerGroupStuck"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneRecordsHeld"}', values: 1x70}
+      - {series: 'triune_problems{job="triune", instance="a", alert="TriuneDelayTargetMissing"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneTrackingFailing"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneReplacedClusterRunning"}', values: 1x70}
       - {series: 'triune_problems{job="triune", instance="a", alert="TriuneFileUnreadable"}', values: 1x70}
@@ -383,6 +384,7 @@ tests:
           - {value: 1, labels: '{alertname="TriuneBackgroundWorkFailing", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneConsumerGroupStuck", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneRecordsHeld", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneDelayTargetMissing", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneTrackingFailing", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneReplacedClusterRunning", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneFileUnreadable", job="triune", instance="a"}'}

@@ -265,6 +265,14 @@ groups:
           summary: "A share group of {{ $labels.job }} holds records past their retention."
           runbook: docs/operating/monitoring.md#triunerecordsheld
 
+      - alert: TriuneDelayTargetMissing
+        expr: max by (job) (triune_problems{alert="TriuneDelayTargetMissing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A delay topic of {{ $labels.job }} cannot deliver its records, because its target was deleted."
+          runbook: docs/operating/monitoring.md#triunedelaytargetmissing
+
       - alert: TriuneSourceStalled
         expr: |
           max by (job, source) (triune_source_state{state="running"}) == 0

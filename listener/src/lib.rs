@@ -41,6 +41,7 @@ mod client;
 mod connections;
 mod dialer;
 mod error;
+pub mod escapes;
 mod exporter;
 mod host_port;
 pub mod http;

@@ -73,6 +73,7 @@ pub mod backup {
         let store = MemStore::new();
         match Verified::check(&mut file)? {
             Verified::Triune(backup) => backup.import(&mut file, &super::stores(), FIRST_GROUP, &store)?,
+            Verified::Converted(_) => {}
             Verified::Etcd(_) => etcd::import(&mut file, &store)?,
         }
         Ok(store)

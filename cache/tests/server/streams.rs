@@ -26,9 +26,21 @@ fn an_entry_reaches_every_reader_and_one_consumer_of_each_group() {
     assert!(rest.into_iter().all(|conn| cluster.output(conn).starts_with("-NOGROUP")));
     cluster.expect(last, "");
     cluster.check(writer, "DEL s", ":1");
-    assert!(cluster.output(last).starts_with("-UNBLOCKED"));
+    assert!(cluster.output(last).starts_with("-NOGROUP No such key 's'"));
     cluster.advance(50);
     cluster.expect(ahead, "*-1");
+}
+
+#[test]
+fn a_consumer_whose_stream_goes_gets_the_error_of_a_new_request() {
+    let mut cluster = Cluster::new();
+    let [writer, consumer] = [0, 1].map(|member| cluster.connect(member));
+    for (change, error) in [("FLUSHALL", "-NOGROUP"), ("RENAME s t", "-NOGROUP"), ("SET s 1", "-WRONGTYPE")] {
+        cluster.check(writer, "XGROUP CREATE s g $ MKSTREAM", "+OK");
+        cluster.check(consumer, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "");
+        cluster.check(writer, change, "+OK");
+        assert!(cluster.output(consumer).starts_with(error), "{change}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
+use triune_listener::escapes::unescape;
 
 use super::request::{Failure, Page, PageRequest, link};
 use crate::markup::Column::{Name, Number};
@@ -72,10 +73,10 @@ fn bytes_cell(rate: Rate) -> Markup {
 
 /// Renders the key or topic of a request, as a link to its page.
 pub(super) fn subject(port: &str, database: Option<u8>, name: &str) -> Markup {
-    let bytes = name.as_bytes();
+    let bytes = &*unescape(name.as_bytes());
     let url = match (port, database) {
-        // The name was escaped or truncated, so it is not the real one.
-        _ if name.contains('\\') => None,
+        // The name was cut, so it is not the real one.
+        _ if name.ends_with("\\...") => None,
         (_, Some(database)) => Some(link("cache", [("database", database.to_string().as_bytes()), ("key", bytes)])),
         ("etcd", None) => Some(link("keys", [("prefix", bytes)])),
         ("kafka", None) => Some(link("topic", [("name", bytes)])),

@@ -13,8 +13,8 @@ use triune_mq::internal::consumer_group::{
     ConsumerGroupDescription, ConsumerGroupLag, LagReport, MemberDescription, PartitionLag,
 };
 
-use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
-use super::request::{Failure, Page, PageRequest, ROWS_MAX, text_field};
+use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, truncation};
+use super::request::{Failure, Page, PageRequest, ROWS_MAX, empty_list, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, optional, stats, table};
 use crate::text::{count, duration, preview};
@@ -41,7 +41,7 @@ pub(super) async fn list(request: PageRequest) -> Response {
         Ok(html! {
             (truncation(&report))
             (table("consumer-groups", [Name("Consumer group"), Name("Type"), Number("Lag"), Number("Members"), Number("Topics")], rows))
-            @if groups.is_empty() { p.dim { "No consumer groups." } }
+            @if groups.is_empty() { (empty_list(&request, "consumer group")) }
             (pager)
         })
     };
@@ -63,17 +63,19 @@ async fn content(request: &PageRequest, id: &str) -> Result<Markup, Failure> {
     // The role `monitor` sees the offsets, but not the members.
     let description = inspector.describe_consumer_group(&request.visitor, id).await.map_err(Failure::from);
 
-    let partitions = by_lag(group);
-    let ages = ages(request, inspector, &report, &partitions).await;
+    let partitions = by_lag(&report, group);
+    let ages = ages(request, inspector, &partitions).await;
 
     let mut summary = vec![("Type", kind(group).to_owned()), ("Lag", count(lag(group)))];
     if let Some(oldest) = ages.values().max() {
         let is_exact = ages.len() == partitions.iter().filter(|(_, at)| at.lag > 0).count();
         summary.push(("Age of the lag", format!("{}{}", if is_exact { "" } else { "≥ " }, duration(*oldest))));
     }
+    let discarded = partitions.iter().map(|(_, at)| i128::from(at.discarded)).sum::<i128>();
     if group.is_share_group {
-        let discarded = partitions.iter().map(|(_, at)| i128::from(at.discarded)).sum::<i128>();
         summary.push(("Discarded records", count(discarded)));
+    } else if discarded > 0 {
+        summary.push(("Deleted unread", count(discarded)));
     }
     summary.push(("Members", count(group.members as u64)));
     // All members of a share group read all partitions.
@@ -128,27 +130,19 @@ fn runs(partitions: &[i32]) -> String {
 }
 
 /// Lists the partitions with the most lag first.
-fn by_lag(group: &ConsumerGroupLag) -> Vec<(&String, PartitionLag)> {
-    let all = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, *at)));
+fn by_lag<'a>(report: &LagReport, group: &'a ConsumerGroupLag) -> Vec<(&'a String, PartitionLag)> {
+    let all = group.topics.iter().flat_map(|it| report.partitions(group, it).into_iter().map(|at| (&it.name, at)));
     let mut all = Vec::from_iter(all);
     all.sort_by_key(|(_, at)| Reverse(at.lag));
     all
 }
 
 /// Reads the ages of the first partitions that have lag. Each costs a read from the disk or the bucket.
-async fn ages<'a>(
-    request: &PageRequest,
-    inspector: &Inspector,
-    report: &LagReport,
-    partitions: &[(&'a String, PartitionLag)],
-) -> Ages<'a> {
+async fn ages<'a>(request: &PageRequest, inspector: &Inspector, partitions: &[(&'a String, PartitionLag)]) -> Ages<'a> {
     let deadline = Instant::now() + AGES_TIMEOUT;
     let mut ages = Ages::new();
     for &(topic, at) in partitions.iter().filter(|(_, at)| at.lag > 0).take(AGES_MAX) {
-        // Retention may have passed the committed offset.
-        let stored = report.topics.iter().find(|(name, _)| name == topic).map(|(_, offsets)| offsets);
-        let start = stored.and_then(|offsets| offsets.get(at.partition as usize)).map_or(0, |offsets| offsets.start);
-        let age = inspector.age_ms(&request.visitor, topic, at.partition, at.committed.max(start));
+        let age = inspector.age_ms(&request.visitor, topic, at.partition, at.first_unread);
         let Ok(age_ms) = timeout_at(deadline, age).await else { break };
         ages.extend(age_ms.map(|age_ms| ((topic.as_str(), at.partition), age_ms)));
     }
@@ -170,11 +164,12 @@ fn offsets(
     }
     let (shown, pager) = request.paginate(all);
 
-    let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, lag, .. })| {
+    let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, first_unread, lag, .. })| {
+        let url = records_url(topic, partition, RecordsAt::Offset(first_unread));
         [
             topic_link(topic),
             partition.render(),
-            html! { a href=(records_url(topic, partition, RecordsAt::Offset(committed))) { (count(committed)) } },
+            html! { a href=(url) { (committed.map_or("never committed".into(), count)) } },
             count(lag).render(),
             optional(ages.get(&(topic.as_str(), partition)).map(|age_ms| duration(*age_ms))),
             optional(readers.get(&(topic, partition)).map(|client_id| key(client_id.as_bytes()))),
@@ -190,7 +185,7 @@ fn offsets(
 }
 
 fn lag(group: &ConsumerGroupLag) -> i128 {
-    total_lag(group.topics.iter().flat_map(|(_, partitions)| partitions))
+    group.topics.iter().map(|topic| i128::from(topic.lag)).sum()
 }
 
 const fn kind(group: &ConsumerGroupLag) -> &'static str {

@@ -10,21 +10,23 @@ mod keys;
 mod queue;
 mod request;
 mod search;
+mod sections;
 mod slow;
 mod sources;
 mod topic;
 mod topics;
+mod whole;
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRef, Request, State};
-use axum::http::header;
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use axum::routing::get;
-use maud::PreEscaped;
+use maud::{DOCTYPE, PreEscaped, html};
 use triune_cache::internal::service::CacheService;
 use triune_listener::http::{ReservedBody, client};
 use triune_listener::login::Logins;
@@ -65,6 +67,8 @@ pub(crate) fn routes(site: Site) -> Router {
         .route("/audit", get(audit::audit))
         // The pages below show no user data. They must open even while the memory for responses is used up.
         .route_layer(from_fn_with_state(site.logins.member_client().responses().clone(), reserve_memory))
+        // This one reserves what its value needs.
+        .route("/value", get(whole::whole))
         .route("/", get(overview))
         // The link of the first tab. `./` would not work in a nested router, where axum has no route with a final slash.
         .route("/cluster", get(overview))
@@ -83,9 +87,31 @@ pub(crate) fn routes(site: Site) -> Router {
         .with_state(site)
 }
 
+/// Responds to a path that no route has. Make it the fallback of a port that serves the console.
+pub async fn not_found(uri: Uri) -> Response {
+    let segments = Vec::from_iter(uri.path().split('/').skip(1));
+    if let [page, ""] = segments.as_slice()
+        && !page.is_empty()
+    {
+        return Redirect::temporary(&format!("../{page}{}", uri.query().map_or(String::new(), |it| format!("?{it}"))))
+            .into_response();
+    }
+    let root = "../".repeat(segments.len().saturating_sub(1));
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head { meta charset="utf-8"; title { "Not found · Triune" } link rel="stylesheet" href={ (root) "console.css" }; }
+            body { main { h1 { "Not found" } p { "This page does not exist. " a href={ (root) "cluster" } { "Open the console" } } } }
+        }
+    };
+    (StatusCode::NOT_FOUND, Html(page.into_string())).into_response()
+}
+
 async fn overview(request: PageRequest) -> Response {
+    if !request.visitor.may_monitor() {
+        return request.respond(Page::still("cluster", "Your data"), Ok(sections::index(&request)));
+    }
     let content = async {
-        request.require_monitor()?;
         let cluster = request.site.status_poll.recent().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };

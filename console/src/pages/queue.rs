@@ -3,16 +3,19 @@
 //! The inspector supplies the data, and checks the user's permissions as the Kafka port does.
 
 use axum::http::StatusCode;
+use bytes::Bytes;
 use maud::{Markup, Render as _, html};
 use triune_mq::RawRecord;
 use triune_mq::internal::QueueError;
-use triune_mq::internal::api::{InspectError, Inspector};
-use triune_mq::internal::consumer_group::{LagReport, PartitionLag};
+use triune_mq::internal::api::{InspectError, Inspector, PageAt};
+use triune_mq::internal::consumer_group::LagReport;
 
 use super::request::{Failure, PageRequest, link};
+use super::whole;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Details, key, table, value};
+use crate::markup::{key, table};
 use crate::text::utc;
+use crate::value::{Details, Value};
 
 pub(super) fn inspector(request: &PageRequest) -> Result<&Inspector, Failure> {
     request.require_current_users()?;
@@ -49,8 +52,16 @@ pub(super) fn records_url(topic: &str, partition: i32, at: RecordsAt) -> String 
     link("topic", parameters.iter().map(|(name, text)| (*name, text.as_bytes()))) + "#records-title"
 }
 
-pub(super) fn total_lag<'a>(partitions: impl IntoIterator<Item = &'a PartitionLag>) -> i128 {
-    partitions.into_iter().map(|at| i128::from(at.lag)).sum()
+/// Reads the value of the record that a link of [`records_table`] names.
+pub(super) async fn value(request: &PageRequest) -> Result<Option<Bytes>, Failure> {
+    let inspector = inspector(request)?;
+    let (topic, _) = inspector.topic(&request.visitor, &request.text("name")).await?;
+    let (Some(partition), Some(offset)) = (request.number::<u16>("partition"), request.number::<i64>("offset")) else {
+        return Ok(None);
+    };
+    let at = PageAt::StartOf(offset..offset.saturating_add(1));
+    let page = inspector.records(&request.visitor, &topic, partition.into(), at).await?;
+    Ok(page.records.into_iter().next().and_then(|record| record.value))
 }
 
 pub(super) fn truncation(report: &LagReport) -> Markup {
@@ -67,12 +78,17 @@ pub(super) fn records_table(topic: &str, records: &[(i32, RawRecord)], details: 
             }
             @if record.headers.len() == Inspector::HEADERS_MAX { "…" }
         };
+        let url = |bytes: &[u8]| {
+            let [partition, offset] = [partition.to_string(), record.offset.to_string()];
+            let place = [("name", topic), ("partition", &partition), ("offset", &offset)];
+            whole::url("topics", bytes.len() as u64, place.map(|(name, text)| (name, text.as_bytes())))
+        };
         [
             partition.render(),
             html! { a href=(records_url(topic, *partition, RecordsAt::Offset(record.offset))) { (record.offset) } },
             utc(record.timestamp_ms).render(),
             record.key.as_deref().map_or_else(null, key),
-            record.value.as_deref().map_or_else(null, |bytes| value(bytes, details)),
+            record.value.as_deref().map_or_else(null, |bytes| Value::of(bytes).render(details, || url(bytes))),
             headers,
         ]
     };

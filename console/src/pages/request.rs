@@ -11,10 +11,12 @@ use axum::response::{Html, IntoResponse as _, Response};
 use maud::{DOCTYPE, Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use triune_listener::Client;
+use triune_listener::escapes::{escape, unescape};
 use triune_listener::http::{self, Visitor};
-use triune_member::MemberClient;
+use triune_member::{MemberClient, Reader};
 
 use super::Site;
+use super::sections::{self, Section};
 use crate::markup::{prose, short_name};
 use crate::text::count;
 
@@ -23,7 +25,7 @@ pub(super) struct PageRequest {
     pub(super) site: Site,
     pub(super) visitor: Visitor,
     pub(super) client: Arc<Client>,
-    /// The parameters of the URL. Their values are bytes, because a store's keys can be any bytes.
+    /// The parameters of the URL. A store's keys can be any bytes, so a value is written as the pages show keys.
     parameters: BTreeMap<String, Vec<u8>>,
     /// Whether the member's user table was current before the login was checked. See [`PageRequest::require_current_users`].
     had_current_users: bool,
@@ -31,7 +33,7 @@ pub(super) struct PageRequest {
 
 /// What surrounds a page's content.
 pub(super) struct Page {
-    /// The link of its section in [`TABS`].
+    /// The link of its section.
     tab: &'static str,
     title: String,
     /// Whether the browser keeps fetching the content, or the part of it that has the attribute `data-live`.
@@ -61,7 +63,7 @@ impl FromRequestParts<Site> for PageRequest {
             )
                 .into_response());
         }
-        let decode = |text: &str| Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+        let decode = |text: &str| unescape(&Vec::from_iter(percent_decode_str(&text.replace('+', " "))));
         let pairs = request.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
         let parameters = pairs.map(|(name, value)| (name.to_owned(), decode(value))).collect();
         Ok(Self { site: site.clone(), visitor, client, parameters, had_current_users })
@@ -71,6 +73,16 @@ impl FromRequestParts<Site> for PageRequest {
 impl PageRequest {
     pub(super) fn member_client(&self) -> &MemberClient {
         self.site.logins.member_client()
+    }
+
+    /// Whether this member knows a leader of group 0.
+    pub(super) fn has_leader(&self) -> bool {
+        self.member_client().topology().borrow().leader.is_some()
+    }
+
+    /// Returns this connection's access to the memory for responses.
+    pub(super) fn reader(&self) -> Reader {
+        self.member_client().responses().reader("console", Some(self.client.remote))
     }
 
     /// Returns a parameter of the URL, or nothing if it is missing.
@@ -161,7 +173,8 @@ impl PageRequest {
     fn frame(&self, Page { tab, title, is_live, script, fields }: Page, content: &Markup) -> Markup {
         let cluster_name = self.site.status_poll.recorder.cluster_name.lock().clone();
         let has_data_groups = self.member_client().topology().borrow().placement.has_data_groups();
-        let tabs = TABS.into_iter().filter(|(href, _)| has_data_groups || *href == tab || *href != "placement");
+        let tabs = sections::permitted(self).filter(|it| has_data_groups || it.href == tab || it.href != "placement");
+        let may_be_stale = LOCAL_SECTIONS.contains(&tab) && !self.has_leader();
         html! {
             (DOCTYPE)
             html lang="en" {
@@ -178,7 +191,7 @@ impl PageRequest {
                     header {
                         strong { "Triune" }
                         @if !cluster_name.is_empty() { span.cluster title=(cluster_name) { (cluster_name) } }
-                        nav { @for (href, name) in tabs { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
+                        nav { @for Section { href, name, .. } in tabs { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
                         span.dim.user {
                             @if let Some(account) = &self.visitor.account { (short_name(&account.user.name)) " at " }
                             (self.site.status_poll.recorder.name)
@@ -187,6 +200,9 @@ impl PageRequest {
                     }
                     main {
                         div id="stale" role="alert" {}
+                        div id="leaderless" role="status" {
+                            @if may_be_stale { "The cluster has no leader. This page shows the member's own copy, which may be stale." }
+                        }
                         h1 { (title) }
                         @if let Some(fields) = fields { form { (fields) button { "Show" } } }
                         div id="content" { (content) }
@@ -225,29 +241,24 @@ impl Failure {
     }
 }
 
+/// Says why a list is empty: there is no `item`, or none matches the filter.
+pub(super) fn empty_list(request: &PageRequest, item: &str) -> Markup {
+    html! { p.dim { @if request.bytes("filter").is_empty() { "No " (item) "s." } @else { "No " (item) " matches." } } }
+}
+
 pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
-    let encode = |bytes: &[u8]| percent_encode(bytes, NON_ALPHANUMERIC).to_string();
+    let encode = |bytes: &[u8]| percent_encode(escape(bytes).as_bytes(), NON_ALPHANUMERIC).to_string();
     let pairs = parameters.into_iter().map(|(name, value)| format!("{}={}", encode(name.as_bytes()), encode(value)));
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
 }
 
 /// Renders a form field that retains its submitted value.
 pub(super) fn text_field(request: &PageRequest, label: &str, name: &str) -> Markup {
-    html! { label { span { (label) } input type="search" name=(name) value=(request.text(name)); } }
+    html! { label { span { (label) } input type="search" name=(name) value=(escape(request.bytes(name))); } }
 }
 
-const TABS: [(&str, &str); 10] = [
-    ("cluster", "Cluster"),
-    ("placement", "Groups"),
-    ("topics", "Topics"),
-    ("consumer-groups", "Consumer groups"),
-    ("keys", "Keys"),
-    ("cache", "Cache"),
-    ("sources", "Sources"),
-    ("clients", "Clients"),
-    ("slow", "Slow requests"),
-    ("audit", "Audit log"),
-];
+/// The sections that show this member's own replicas.
+const LOCAL_SECTIONS: [&str; 5] = ["placement", "topics", "consumer-groups", "keys", "audit"];
 /// The content security policy: only the console's own script and style sheet, and no frames.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";

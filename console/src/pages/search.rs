@@ -12,8 +12,8 @@ use triune_mq::internal::api::{Cursor, Findings, Search};
 use super::queue::{inspector, records_table, topic_link};
 use super::request::{Failure, Page, PageRequest, text_field};
 use crate::blocking::blocking;
-use crate::markup::Details;
 use crate::text::{count, parse_utc, preview};
+use crate::value::Details;
 
 pub(super) async fn search(request: PageRequest) -> Response {
     let page = Page::still("topics", &format!("Search in {}", preview(request.bytes("name"))));

@@ -15,13 +15,14 @@ use triune_mq::internal::api::{InspectError, Inspector, PageAt, RecordPage};
 use triune_mq::internal::consumer_group::LagReport;
 use triune_mq::internal::{QueueError, Setting, TopicDescription};
 
-use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url, total_lag};
+use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url};
 use super::request::{Failure, Page, PageRequest, ROWS_MAX, link};
 use super::search;
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number};
-use crate::markup::{Details, key, optional, stats, table};
+use crate::markup::{key, optional, stats, table};
 use crate::text::{count, decimal, preview, size};
+use crate::value::Details;
 
 pub(super) async fn topic(request: PageRequest) -> Response {
     let name = request.text("name");
@@ -106,11 +107,11 @@ async fn activity_of(request: &PageRequest, name: &str, sizes: &[u64]) -> Result
     })
 }
 
-/// Returns a row for each consumer group that has committed an offset of the topic.
+/// Returns a row for each consumer group that reads the topic.
 fn consumers(report: &LagReport, topic: &str) -> Vec<[Markup; 3]> {
     let rows = report.groups.iter().filter_map(|group| {
-        let (_, partitions) = group.topics.iter().find(|(name, _)| name == topic)?;
-        Some([consumer_group_link(&group.id), group.members.render(), count(total_lag(partitions)).render()])
+        let lag = group.topics.iter().find(|it| it.name == topic)?.lag;
+        Some([consumer_group_link(&group.id), group.members.render(), count(lag).render()])
     });
     rows.collect()
 }

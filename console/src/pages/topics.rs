@@ -4,7 +4,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
 use super::queue::{inspector, topic_link, truncation};
-use super::request::{Failure, Page, PageRequest, text_field};
+use super::request::{Failure, Page, PageRequest, empty_list, text_field};
 use crate::markup::Column::{Name, Number};
 use crate::markup::{optional, table};
 use crate::text::{count, decimal, size};
@@ -17,7 +17,7 @@ pub(super) async fn topics(request: PageRequest) -> Response {
 async fn content(request: &PageRequest) -> Result<Markup, Failure> {
     let inspector = inspector(request)?;
     let mut report = inspector.lag(&request.visitor).await?;
-    let filter = request.text("filter");
+    let filter = request.text("filter").trim().to_owned();
     report.topics.retain(|(name, _)| name.contains(&filter));
     let (topics, pager) = request.paginate(&report.topics);
     // The list is useful even without sizes.
@@ -37,7 +37,7 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
         (truncation(&report))
         @if report.is_truncated && !filter.is_empty() { p { "Try the exact name: " (topic_link(&filter)) } }
         (table("topics", [Name("Topic"), Number("Partitions"), Number("Size"), Number("Records/s")], rows))
-        @if topics.is_empty() { p.dim { "No topics." } }
+        @if topics.is_empty() { (empty_list(request, "topic")) }
         (pager)
     })
 }

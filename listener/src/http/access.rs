@@ -139,6 +139,9 @@ fn reject(error: AuthError, advice: &'static str) -> Response {
             (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response()
         }
         AuthError::Token(reason) => (StatusCode::UNAUTHORIZED, challenge, format!("{reason}\n")).into_response(),
+        AuthError::Failed => {
+            (StatusCode::UNAUTHORIZED, challenge, "the user name or the password is wrong\n").into_response()
+        }
         _ => (StatusCode::UNAUTHORIZED, challenge, advice).into_response(),
     }
 }

@@ -40,6 +40,8 @@ struct Slot<K, V> {
     hash: u64,
     score: u64,
     load: Load,
+    /// How often it was added. A port that samples its requests adds many at a time.
+    sightings: u64,
     key: K,
     last_seen_with: V,
 }
@@ -57,25 +59,32 @@ impl<K: Copy + Eq + Hash, V: Copy> Hottest<K, V> {
         if let Some(slot) = set.iter_mut().flatten().find(|slot| slot.hash == hash && slot.key == *key) {
             slot.score += load.requests;
             slot.load = slot.load.plus(load);
+            slot.sightings += 1;
             slot.last_seen_with = last_seen_with;
             return;
         }
         let weakest = set.iter_mut().min_by_key(|slot| slot.as_ref().map(|slot| slot.score));
         match weakest.expect("a set has slots") {
             Some(slot) if slot.score > load.requests => slot.score -= load.requests,
-            place => *place = Some(Slot { hash, score: load.requests, load, key: *key, last_seen_with }),
+            place => *place = Some(Slot { hash, score: load.requests, load, sightings: 1, key: *key, last_seen_with }),
         }
     }
 
     /// Returns all items that have a slot, in no order, with their load during [`period`].
     pub(super) fn items(&mut self, now: Nanos) -> Vec<(K, V, Load)> {
+        self.items_seen(now, |_| 1)
+    }
+
+    /// Like [`Self::items`], without those that were added fewer times than `sightings_min` returns for them.
+    pub(super) fn items_seen(&mut self, now: Nanos, sightings_min: fn(&K) -> u64) -> Vec<(K, V, Load)> {
         self.advance(now);
-        let mut items = HashMap::<K, (V, Load)>::new();
+        let mut items = HashMap::<K, (V, Load, u64)>::new();
         for slot in self.previous.iter().chain(&self.current).flatten().flatten() {
-            let earlier = items.get(&slot.key).map_or_else(Load::default, |(_, load)| *load);
-            items.insert(slot.key, (slot.last_seen_with, earlier.plus(slot.load)));
+            let (load, sightings) = items.get(&slot.key).map_or((Load::default(), 0), |it| (it.1, it.2));
+            items.insert(slot.key, (slot.last_seen_with, load.plus(slot.load), sightings + slot.sightings));
         }
-        items.into_iter().map(|(key, (last_seen_with, load))| (key, last_seen_with, load)).collect()
+        let frequent = items.into_iter().filter(|(key, (.., sightings))| *sightings >= sightings_min(key));
+        frequent.map(|(key, (last_seen_with, load, _))| (key, last_seen_with, load)).collect()
     }
 
     fn advance(&mut self, now: Nanos) {
@@ -122,6 +131,15 @@ mod tests {
         }
         let (key, (), load) = hottest.items(Nanos::ZERO).into_iter().max_by_key(|(.., load)| load.requests).unwrap();
         assert!(key == 0 && (4_900..=5_000).contains(&load.requests), "{key}: {load:?}");
+    }
+
+    #[test]
+    fn one_sample_does_not_make_an_item_frequent() {
+        let mut hottest = Hottest::new();
+        for (second, key) in [(9, "hot"), (10, "once"), (11, "hot")] {
+            hottest.add(Nanos::from_secs(second), &key, (), Load { requests: 16, bytes: 0 });
+        }
+        assert_eq!(hottest.items_seen(Nanos::from_secs(12), |_| 2), [("hot", (), Load { requests: 32, bytes: 0 })]);
     }
 
     #[test]

@@ -286,7 +286,12 @@ impl Port {
             port: self.name,
             slow: state.slow.iter().copied().collect(),
             period: hottest::period(now).into(),
-            subjects: state.subjects.items(now).into_iter().map(|(subject, (), load)| (subject, load)).collect(),
+            subjects: state
+                .subjects
+                .items_seen(now, sightings_min)
+                .into_iter()
+                .map(|(subject, (), load)| (subject, load))
+                .collect(),
             clients: state.clients.items(now).into_iter().map(|(id, port, load)| (caller(id, port), load)).collect(),
         }
     }
@@ -296,6 +301,11 @@ impl Port {
 const SLOW_RECORDS_MAX: usize = 128;
 /// Each port logs at most one slow request in this time.
 const LOG_INTERVAL: Nanos = Nanos::from_secs(10);
+
+/// A key that was seen once is not hot, however quiet its port is. A topic is ranked by its bytes, so one request counts.
+const fn sightings_min(subject: &Subject) -> u64 {
+    if matches!(subject, Subject::Key(..)) { 2 } else { 1 }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! The record of a request, and its parts. All have a fixed size, so making or keeping one allocates nothing.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -195,19 +195,10 @@ impl Hash for Name {
     }
 }
 
-/// Escapes what is not printable text as Rust does, and ends a name that was cut with `\...`. So different names are
-/// displayed differently.
+/// [Escapes](crate::escapes) the name, and ends one that was cut with `\...`.
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for chunk in self.kept().utf8_chunks() {
-            for char in chunk.valid().chars() {
-                match char {
-                    '"' | '\'' => f.write_char(char)?,
-                    _ => write!(f, "{}", char.escape_debug())?,
-                }
-            }
-            write!(f, "{}", chunk.invalid().escape_ascii())?;
-        }
+        f.write_str(&crate::escapes::escape(self.kept()))?;
         if self.is_cut { f.write_str("\\...") } else { Ok(()) }
     }
 }
@@ -225,7 +216,7 @@ mod tests {
     #[test]
     fn a_name_is_cut_and_escaped() {
         assert_eq!(Name::new("café \"7\"".as_bytes()).to_string(), "café \"7\"");
-        assert_eq!(Name::new(b"a\n\x1b\xff\\").to_string(), r"a\n\u{1b}\xff\\");
+        assert_eq!(Name::new(b"a\n\x1b\xff\\").to_string(), r"a\x0a\x1b\xff\");
         assert_eq!(Name::new(&[b'k'; 126]).to_string(), "k".repeat(126));
         assert_eq!(Name::new(&[b'k'; 5000]).to_string(), "k".repeat(126) + r"\...");
     }

@@ -548,7 +548,11 @@ fn route_frame(
     }
     let is_known = |group: GroupId| group == FIRST_GROUP || is_data_group(group);
     let Some((group, message)) = forward::decode(frame, state.list()).filter(|(group, _)| is_known(*group)) else {
-        return tracing::warn!(peer = %from, "dropped a frame that cannot be decoded; check that all members run the same version");
+        return tracing::warn!(
+            peer = %from,
+            "dropped a frame that cannot be decoded; the sender may have a store that this program lacks, and \
+             `triune status` shows the versions and the settings in which the members differ"
+        );
     };
     match message {
         Forward::Propose(commands) => {

@@ -139,7 +139,7 @@ pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
     let Call::Write { ops: Ops::One(op), .. } = call else { return Vec::new() };
     match op.get::<Op>() {
         Some(Op::CreateTopics(topics)) => topics.iter().map(describe_new_topic).collect(),
-        Some(Op::DeleteTopics(names)) => administration(names.iter().cloned()),
+        Some(Op::DeleteTopics(names)) => deletions(names.iter().cloned()),
         Some(Op::AlterTopics(changes)) => changes.iter().map(describe_topic_change).collect(),
         Some(Op::AlterQuotas(changes)) => changes.iter().map(describe_quota).collect(),
         Some(Op::AlterBrokers(change)) => {
@@ -147,16 +147,16 @@ pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
             let stored = change.stored.iter().map(|(name, value)| format!("{name}={value}"));
             vec![Change::new("brokers".into(), defaults.chain(stored).collect())]
         }
-        Some(Op::DeleteRecords(deletions)) => deletions.iter().map(describe_deletion).collect(),
+        Some(Op::DeleteRecords(ranges)) => ranges.iter().map(describe_deletion).collect(),
         Some(Op::ConsumerGroup(op)) => match &**op {
-            consumer_group::Op::Delete(id) => administration([id.clone()]),
+            consumer_group::Op::Delete(id) => deletions([id.clone()]),
             consumer_group::Op::DeleteOffsets(request) => {
                 vec![Change::new(request.group_id.clone(), request.topics.iter().map(|it| it.name.clone()).collect())]
             }
             _ => Vec::new(),
         },
         Some(Op::Share(op)) => match &**op {
-            share::Op::Delete(id) => administration([id.clone()]),
+            share::Op::Delete(id) => deletions([id.clone()]),
             share::Op::Configure(configure) => {
                 let edits = configure.edits.iter();
                 let values = edits.map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
@@ -193,8 +193,8 @@ pub(super) fn with_outcomes(
     })
 }
 
-fn administration(targets: impl IntoIterator<Item = String>) -> Vec<Change> {
-    targets.into_iter().map(|target| Change::new(target, Vec::new())).collect()
+fn deletions(targets: impl IntoIterator<Item = String>) -> Vec<Change> {
+    targets.into_iter().map(|target| Change { kind: AuditKind::Deletion, ..Change::new(target, Vec::new()) }).collect()
 }
 
 fn describe_new_topic(NewTopic { name, settings, .. }: &NewTopic) -> Change {

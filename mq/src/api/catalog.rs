@@ -8,7 +8,6 @@ use super::assignments::DEFAULT;
 use super::errors::{Kind, Rejection, Results, check_writable, merge, passed, topics_of};
 use super::frames::Closed;
 use super::permissions::{AclOperation, Permissions};
-use super::recording;
 use super::routing::Router;
 use crate::store::requests;
 use crate::wire::ErrorCode;
@@ -50,7 +49,6 @@ pub(super) async fn find_or_create_topics(
     let mut slots = Vec::new();
     for (name, result) in names.iter().zip(&mut results) {
         if let Err(code) = permissions.topic(AclOperation::Describe, name) {
-            recording::record_denied_topic(name);
             *result = Err(code.into());
         } else if let Err(error) = check_topic_name(name) {
             *result = Err(error.into());

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use triune_listener::requests::{Name, Subject};
 use triune_member::users::{Access, Account};
 
 pub(super) use crate::store::permissions::AclOperation;
@@ -52,17 +53,18 @@ impl Permissions {
     pub(super) fn topic(&self, operation: AclOperation, name: &str) -> Result<(), ErrorCode> {
         let allowed = self.allows(operation, ResourceType::Topic, name)
             || (operation == AclOperation::Create && self.cluster(operation).is_ok());
-        require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED).inspect_err(|_| record(Subject::Topic, name))
     }
 
     /// Checks a permission on a consumer group or a share group.
     pub(super) fn consumer_group(&self, operation: AclOperation, id: &str) -> Result<(), ErrorCode> {
-        require(self.allows(operation, ResourceType::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+        let allowed = self.allows(operation, ResourceType::Group, id);
+        require(allowed, ErrorCode::GROUP_AUTHORIZATION_FAILED).inspect_err(|_| record(Subject::Text, id))
     }
 
     pub(super) fn transactional_id(&self, operation: AclOperation, id: &str) -> Result<(), ErrorCode> {
         let allowed = self.allows(operation, ResourceType::TransactionalId, id);
-        require(allowed, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        require(allowed, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED).inspect_err(|_| record(Subject::Text, id))
     }
 
     pub(super) fn cluster(&self, operation: AclOperation) -> Result<(), ErrorCode> {
@@ -79,6 +81,15 @@ impl Permissions {
             return Ok(());
         }
         self.cluster(AclOperation::IdempotentWrite)
+    }
+
+    /// Whether the user may describe any resource of this kind.
+    pub(super) fn covers_any(&self, target: ResourceType) -> bool {
+        let Self::Of(account) = self else { return true };
+        let has_names = |access| target.namespace().is_some_and(|it| account.names(access, it).next().is_some());
+        has_names(Access::Read)
+            || has_names(Access::Write)
+            || permissions::acls(account, AclOperation::Describe, target).next().is_some()
     }
 
     /// Returns a bit for each of Kafka's operations that is allowed (KIP-430).
@@ -105,6 +116,10 @@ impl Permissions {
             Self::Of(account) => permissions::allows(account, operation, target, name),
         }
     }
+}
+
+fn record(subject: fn(Name) -> Subject, name: &str) {
+    super::recording::record_denied(|| subject(Name::new(name.as_bytes())));
 }
 
 const fn require(is_allowed: bool, denial: ErrorCode) -> Result<(), ErrorCode> {

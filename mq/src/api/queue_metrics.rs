@@ -11,7 +11,7 @@ use triune_member::api::Role;
 use triune_transport::{Channel, ServiceId};
 
 use super::monitor::Monitor;
-use crate::consumer_group::{LagReport, PartitionLag};
+use crate::consumer_group::{LagReport, PartitionLag, TopicLag};
 use crate::tasks::{BucketStats, Tasks};
 use crate::{QueueStats, RepairStats};
 
@@ -118,25 +118,30 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
     let mut lags = Vec::new();
     let mut lag_sums = Vec::new();
     let mut discarded = Vec::new();
+    let mut deleted = Vec::new();
     // Abandoned consumer groups lose their detail first.
     let (active, idle): (Vec<_>, Vec<_>) = report.groups.iter().partition(|group| group.members > 0);
     for consumer_group in active.into_iter().chain(idle) {
         let id = ("consumergroup", &consumer_group.id);
         members.push(series(&[id], consumer_group.members as i64));
-        for (topic, partitions) in &consumer_group.topics {
-            let detailed = if detail.admits(partitions.len()) { partitions.as_slice() } else { &[] };
+        for topic @ TopicLag { name, lag, started } in &consumer_group.topics {
+            let count = if consumer_group.is_share_group { started.len() } else { report.offsets(name).len() };
+            let detailed = if detail.admits(count) { report.partitions(consumer_group, topic) } else { Vec::new() };
             for PartitionLag { partition, committed, lag, .. } in detailed {
-                let labels = [id, ("partition", &partition.to_string()), ("topic", topic)];
-                offsets.push(series(&labels, *committed));
-                lags.push(series(&labels, *lag));
+                let labels = [id, ("partition", &partition.to_string()), ("topic", name)];
+                // As in Kafka's protocol, -1 means that there is no offset.
+                offsets.push(series(&labels, committed.unwrap_or(-1)));
+                lags.push(series(&labels, lag));
             }
-            let sum = |value: fn(&PartitionLag) -> i64| partitions.iter().map(value).fold(0, i64::saturating_add);
-            offset_sums.push(series(&[id, ("topic", topic)], sum(|partition| partition.committed)));
-            lag_sums.push(series(&[id, ("topic", topic)], sum(|partition| partition.lag)));
+            let labels = [id, ("topic", name)];
+            offset_sums
+                .push(series(&labels, started.iter().filter_map(|at| at.committed).fold(0, i64::saturating_add)));
+            lag_sums.push(series(&labels, *lag));
+            let lost = started.iter().map(|at| at.discarded).fold(0, u64::saturating_add);
             if consumer_group.is_share_group {
-                let count = partitions.iter().map(|partition| partition.discarded).fold(0, u64::saturating_add);
-                let labels = [("consumergroup", consumer_group.id.clone()), ("topic", topic.clone())];
-                discarded.push((labels, ConstCounter::new(count)));
+                discarded.push((labels.map(|(label, text)| (label, text.clone())), ConstCounter::new(lost)));
+            } else if lost > 0 {
+                deleted.push(series(&labels, lost.try_into().unwrap_or(i64::MAX)));
             }
         }
     }
@@ -147,6 +152,7 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) -> u64 {
     page.family("kafka_consumergroup_lag", "Consumer group lag in a partition", lags);
     page.family("kafka_consumergroup_lag_sum", "Consumer group lag, summed over a topic's partitions", lag_sums);
     page.family("triune_mq_discarded_records", "Records that a share group neither processed nor kept", discarded);
+    page.family("triune_mq_deleted_unread_records", "Records deleted ahead of a committed offset", deleted);
     detail.omitted
 }
 

@@ -23,6 +23,8 @@ struct Annotations {
     errors: u64,
     is_denied: bool,
     first_topic: Option<Subject>,
+    /// The first name for which the user lacked a permission.
+    first_denied: Option<Subject>,
     changes: Vec<Change>,
 }
 
@@ -62,7 +64,8 @@ pub(super) async fn serve(
     let (result, annotations) = request.stopwatch.time(pin!(annotated)).await;
 
     let record = &mut request.record;
-    record.subject = annotations.first_topic;
+    // A request that only filters a list is not denied.
+    record.subject = annotations.first_denied.filter(|_| annotations.is_denied).or(annotations.first_topic);
     record.outcome = match &result {
         Err(Closed::Unauthorized(_) | Closed::LoginFailed(_)) => Outcome::Denied,
         Ok(()) | Err(Closed::UnacknowledgedFailure) if annotations.is_denied => Outcome::Denied,
@@ -114,10 +117,10 @@ pub(super) fn record_topic(recorder: &Recorder, topic: &str, bytes: usize) {
     });
 }
 
-/// Records a topic that the user may not see, so that the denial in the audit log names it.
-pub(super) fn record_denied_topic(topic: &str) {
+/// Records a name for which the user lacks a permission, so that a denial in the audit log has it.
+pub(super) fn record_denied(subject: impl FnOnce() -> Subject) {
     let _outside_a_request = ANNOTATIONS.try_with(|annotations| {
-        annotations.borrow_mut().first_topic.get_or_insert(Subject::Topic(Name::new(topic.as_bytes())));
+        annotations.borrow_mut().first_denied.get_or_insert_with(subject);
     });
 }
 

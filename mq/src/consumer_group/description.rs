@@ -31,7 +31,7 @@ pub struct MemberDescription {
 
 impl ConsumerGroupDescription {
     /// Decodes the assignments, which clients have written. One that is malformed counts as empty.
-    pub(crate) fn new(group: DescribedGroup) -> Self {
+    pub fn new(group: DescribedGroup) -> Self {
         let has_consumers = group.protocol_type == CONSUMER;
         let entry = |member: DescribedGroupMember| {
             let decoded: Option<ClassicAssignment> =

@@ -4,6 +4,10 @@
 //! consumer group is in group 0, but the partitions that it reads may be in data groups. So the monitor gathers the
 //! committed offsets and the ends of all partitions in a [`LagReport`], and [`LagReport::complete`] subtracts them.
 //!
+//! A consumer group reads a topic if a member subscribes to it, or if it has an offset in any partition. It then lags in
+//! all partitions: where it has never committed, every record counts as unread. [`PartitionLag::measure`] has that
+//! arithmetic, also for the command line.
+//!
 //! Share groups are listed like consumer groups. Their lag comes ready from the group of each partition.
 
 use std::collections::BTreeMap;
@@ -37,21 +41,37 @@ pub struct ConsumerGroupLag {
     pub is_share_group: bool,
     /// How many consumers have joined.
     pub members: usize,
-    /// Each topic with the partitions that have a committed offset.
-    pub topics: Vec<(String, Vec<PartitionLag>)>,
+    /// The topics that it reads, by name.
+    pub topics: Vec<TopicLag>,
 }
 
-/// A committed offset in a [`ConsumerGroupLag`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// One topic of a [`ConsumerGroupLag`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicLag {
+    /// The topic's name.
+    pub name: String,
+    /// The lag in all of its partitions. It is 0 until the report is complete.
+    pub lag: i64,
+    /// The partitions in which the group has an offset, by index. [`LagReport::partitions`] adds the others, which are not
+    /// stored because a thousand groups may each read one partition of a thousand.
+    pub started: Vec<PartitionLag>,
+}
+
+/// A group's position in one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionLag {
     /// The partition's index, from 0.
     pub partition: i32,
-    /// The next offset that the consumer group reads, or the oldest one that the share group has not finished.
-    pub committed: i64,
-    /// The distance to the high watermark, at least 0, without the gaps of restores. It is 0 until the report is complete.
-    /// A share group's lag also omits the records that it has finished.
+    /// The consumer group's committed offset, or the oldest one that the share group has not finished. `None` if a
+    /// consumer group has never committed here.
+    pub committed: Option<i64>,
+    /// The first unread offset that the partition still has.
+    pub first_unread: i64,
+    /// The offsets from there to the high watermark, without the gaps of restores. A share group's lag also omits the
+    /// records that it has finished.
     pub lag: i64,
-    /// How many records a share group has given up without a dead letter, or lost to retention.
+    /// How many records were deleted before a consumer group has read them, until its next commit. For a share group, how
+    /// many it has ever lost that way or given up without a dead letter.
     pub discarded: u64,
     /// The topic's `retention.ms`, if a share group keeps its next records from expiring at that age.
     pub held_after_ms: Option<u64>,
@@ -89,7 +109,41 @@ pub(crate) struct PartitionBacklog {
     pub(crate) held_after_ms: Option<u64>,
 }
 
+impl PartitionLag {
+    /// Measures a consumer group's lag in a partition that has the offsets `stored`. `count` counts a range of offsets
+    /// without the gaps of restores.
+    pub fn measure(
+        partition: i32,
+        committed: Option<i64>,
+        stored: Range<i64>,
+        mut count: impl FnMut(Range<i64>) -> i64,
+    ) -> Self {
+        let first_unread = committed.unwrap_or(0).max(stored.start);
+        let deleted = committed.filter(|offset| *offset < stored.start).map_or(0, |offset| count(offset..stored.start));
+        let lag = count(first_unread..stored.end.max(first_unread));
+        Self { partition, committed, first_unread, lag, discarded: deleted.unsigned_abs(), held_after_ms: None }
+    }
+}
+
 impl LagReport {
+    /// Returns the offsets of each partition of a topic. It is empty for an unknown one.
+    pub fn offsets(&self, topic: &str) -> &[Range<i64>] {
+        let found = self.topics.binary_search_by(|(name, _)| name.as_str().cmp(topic));
+        found.ok().and_then(|at| self.topics.get(at)).map_or(&[], |(_, offsets)| offsets)
+    }
+
+    /// Lists the group's lag in each partition of one of its topics.
+    pub fn partitions(&self, group: &ConsumerGroupLag, topic: &TopicLag) -> Vec<PartitionLag> {
+        if group.is_share_group {
+            return topic.started.clone();
+        }
+        let mut started = topic.started.iter().copied().peekable();
+        let indexes = (0..).take(self.offsets(&topic.name).len());
+        let lag_in =
+            |index| started.next_if(|it| it.partition == index).or_else(|| self.measure(&topic.name, index, None));
+        indexes.filter_map(lag_in).collect()
+    }
+
     /// Adds the share groups. `backlogs` has the pages of all groups.
     pub(crate) fn add_share_groups(&mut self, backlogs: impl Iterator<Item = Backlog>) {
         let mut members_by_id = BTreeMap::new();
@@ -100,7 +154,8 @@ impl LagReport {
             for it in partitions {
                 let at = PartitionLag {
                     partition: it.index,
-                    committed: it.start_offset,
+                    committed: Some(it.start_offset),
+                    first_unread: it.start_offset,
                     lag: it.lag,
                     discarded: it.discarded,
                     held_after_ms: it.held_after_ms,
@@ -112,41 +167,54 @@ impl LagReport {
         self.groups.retain(|group| !members_by_id.contains_key(&group.id));
         // A data group may still have the progress of a share group that was just deleted. That is omitted.
         for (id, members) in members_by_id {
-            let mut topics = Vec::from_iter(topics_by_id.remove(&id).unwrap_or_default());
-            for (_, partitions) in &mut topics {
-                partitions.sort_by_key(|at| at.partition);
-            }
-            self.groups.push(ConsumerGroupLag { id, is_share_group: true, members, topics });
+            let topics = topics_by_id.remove(&id).unwrap_or_default().into_iter().map(|(name, mut started)| {
+                started.sort_by_key(|at| at.partition);
+                TopicLag { name, lag: sum(&started), started }
+            });
+            self.groups.push(ConsumerGroupLag { id, is_share_group: true, members, topics: topics.collect() });
         }
     }
 
-    /// Computes the lag from the offsets and the gaps, and omits the partitions whose end is unknown.
+    /// Computes the lag from the offsets and the gaps, and omits the topics whose ends are unknown.
     pub(crate) fn complete(mut self) -> Self {
-        let mut topics = BTreeMap::from_iter(std::mem::take(&mut self.topics));
-        for group in &mut self.groups {
-            // A sum of 0 for an unknown topic would claim that the consumer group has caught up.
-            group.topics.retain(|(topic, _)| topics.contains_key(topic));
-            if group.is_share_group {
-                continue;
-            }
-            for (topic, partitions) in &mut group.topics {
-                let Some(offsets) = topics.get(topic) else { continue };
-                partitions.retain(|at| (at.partition as usize) < offsets.len());
-                for at in partitions {
-                    let gaps = self.gaps.get(topic, at.partition);
-                    let end = offsets.get(at.partition as usize).map_or(0, |offsets| offsets.end).max(at.committed);
-                    at.lag = gaps.count_outside(at.committed..end);
-                    at.committed = gaps.skip(at.committed);
-                }
-            }
-        }
-        for (topic, partitions) in &mut topics {
+        self.topics.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let mut records_by_topic = BTreeMap::new();
+        for (topic, partitions) in &mut self.topics {
+            let mut records = 0_i64;
             for (index, offsets) in (0..).zip(partitions) {
-                offsets.start = self.gaps.get(topic, index).skip(offsets.start);
+                let gaps = self.gaps.get(topic, index);
+                offsets.start = gaps.skip(offsets.start);
+                records = records.saturating_add(gaps.count_outside(offsets.clone()));
+            }
+            records_by_topic.insert(topic.clone(), records);
+        }
+
+        let mut groups = std::mem::take(&mut self.groups);
+        for group in &mut groups {
+            // A sum of 0 for an unknown topic would claim that the consumer group has caught up.
+            group.topics.retain(|topic| records_by_topic.contains_key(&topic.name));
+            for TopicLag { name, lag, started } in group.topics.iter_mut().filter(|_| !group.is_share_group) {
+                let measure = |at: &PartitionLag, committed| self.measure(name, at.partition, committed);
+                let records_in_started = sum(&Vec::from_iter(started.iter().filter_map(|at| measure(at, None))));
+                *started = started.iter().filter_map(|at| measure(at, at.committed)).collect();
+                let records_in_others = records_by_topic.get(name).map_or(0, |all| all - records_in_started);
+                *lag = sum(started).saturating_add(records_in_others);
             }
         }
-        Self { topics: topics.into_iter().collect(), ..self }
+        Self { groups, ..self }
     }
+
+    /// Returns `None` if the partition does not exist.
+    fn measure(&self, topic: &str, index: i32, committed: Option<i64>) -> Option<PartitionLag> {
+        let stored = self.offsets(topic).get(usize::try_from(index).ok()?)?.clone();
+        let gaps = self.gaps.get(topic, index);
+        let committed = committed.map(|offset| gaps.skip(offset));
+        Some(PartitionLag::measure(index, committed, stored, |offsets| gaps.count_outside(offsets)))
+    }
+}
+
+fn sum(partitions: &[PartitionLag]) -> i64 {
+    partitions.iter().map(|at| at.lag).fold(0, i64::saturating_add)
 }
 
 impl GapsByPartition {
@@ -162,22 +230,25 @@ impl GapsByPartition {
 }
 
 impl Coordinator {
-    /// Lists the committed offsets of one page of consumer groups, from `first_id` on.
+    /// Lists the topics and the committed offsets of one page of consumer groups, from `first_id` on.
     pub(crate) fn committed_offsets(&self, first_id: &str) -> Vec<ConsumerGroupLag> {
         let groups = self.groups.range::<str, _>((Bound::Included(first_id), Bound::Unbounded));
         let groups = groups.map(|(id, group)| {
-            let topics = group.offsets.topics().map(|(topic, partitions)| {
+            let subscribed = group.subscribed_topics().unwrap_or_default();
+            let mut topics = BTreeMap::from_iter(subscribed.into_iter().map(|topic| (topic, Vec::new())));
+            for (topic, partitions) in group.offsets.topics() {
                 // A client can commit -1, which means no offset.
                 let committed = partitions.iter().filter(|(_, at)| at.offset >= 0);
-                let lags = committed.map(|(&partition, at)| PartitionLag {
+                let started = Vec::from_iter(committed.map(|(&partition, at)| PartitionLag {
                     partition,
-                    committed: at.offset,
-                    lag: 0,
-                    discarded: 0,
-                    held_after_ms: None,
-                });
-                (topic.clone(), lags.collect())
-            });
+                    committed: Some(at.offset),
+                    ..PartitionLag::default()
+                }));
+                if !started.is_empty() {
+                    topics.insert(topic.clone(), started);
+                }
+            }
+            let topics = topics.into_iter().map(|(name, started)| TopicLag { name, lag: 0, started });
             let members = group.members.len() + group.consumers.len();
             ConsumerGroupLag { id: id.clone(), is_share_group: false, members, topics: topics.collect() }
         });
@@ -199,7 +270,7 @@ impl Paged for ConsumerGroupLag {
     }
 
     fn rows(&self) -> usize {
-        self.topics.iter().map(|(_, partitions)| partitions.len()).sum()
+        self.topics.iter().map(|topic| topic.started.len().max(1)).sum()
     }
 }
 
@@ -256,19 +327,43 @@ const PAGE_WEIGHT: usize = 20_000;
 mod tests {
     use super::*;
 
+    /// Completes a report with one consumer group, which has these offsets in the topic `t` and in an unknown one.
+    fn complete(mut report: LagReport, offsets: &[(i32, i64)]) -> (i64, Vec<(Option<i64>, i64, u64)>) {
+        let at = |&(partition, offset)| PartitionLag { partition, committed: Some(offset), ..PartitionLag::default() };
+        let topic = |name: &str| TopicLag { name: name.into(), lag: 0, started: offsets.iter().map(at).collect() };
+        let topics = vec![topic("t"), topic("unknown")];
+        report.groups = vec![ConsumerGroupLag { id: "g".into(), is_share_group: false, members: 0, topics }];
+
+        let report = report.complete();
+        let [topic] = &report.groups[0].topics[..] else { panic!("{report:?}") };
+        let partitions = report.partitions(&report.groups[0], topic);
+        (topic.lag, partitions.iter().map(|at| (at.committed, at.lag, at.discarded)).collect())
+    }
+
+    fn report(offsets: &[Range<i64>]) -> LagReport {
+        LagReport { topics: vec![("t".into(), offsets.into())], ..LagReport::default() }
+    }
+
     #[test]
     fn lag_leaves_out_a_gap_and_an_unknown_topic() {
         let mut gaps = Gaps::NONE;
         gaps.push(5..1_000);
-        let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
-        (0..2).for_each(|index| owner.gaps.insert("t", index, &gaps));
-        let at =
-            |partition, committed, lag| PartitionLag { partition, committed, lag, discarded: 0, held_after_ms: None };
-        let topics = vec![("t".into(), vec![at(0, 4, 0), at(1, 5, 0)]), ("unknown".into(), vec![at(0, 4, 0)])];
-        let groups = vec![ConsumerGroupLag { id: "g".into(), is_share_group: false, members: 0, topics }];
+        let mut report = report(&[0..1_002, 5..1_000, 0..1_001]);
+        (0..3).for_each(|index| report.gaps.insert("t", index, &gaps));
+        assert_eq!(report.clone().complete().offsets("t"), [0..1_002, 1_000..1_000, 0..1_001]);
+        assert_eq!(complete(report, &[(0, 4), (1, 5)]), (9, vec![(Some(4), 3, 0), (Some(1_000), 0, 0), (None, 6, 0)]));
+    }
 
-        let merged = LagReport { groups, ..owner }.complete();
-        assert_eq!(merged.groups[0].topics, [("t".into(), vec![at(0, 4, 3), at(1, 1_000, 0)])]);
-        assert_eq!(merged.topics[0].1, [0..1_002, 1_000..1_000]);
+    #[test]
+    fn all_records_of_a_partition_without_an_offset_are_unread() {
+        let stored = [0..500, 100..500];
+        assert_eq!(complete(report(&stored), &[(0, 500)]), (400, vec![(Some(500), 0, 0), (None, 400, 0)]));
+        assert_eq!(complete(report(&stored), &[]), (900, vec![(None, 500, 0), (None, 400, 0)]));
+    }
+
+    #[test]
+    fn deleted_records_are_no_lag() {
+        let found = complete(report(&[100..100, 50..60, 0..5]), &[(0, 10), (1, 0), (2, 9), (3, 1)]);
+        assert_eq!(found, (10, vec![(Some(10), 0, 90), (Some(0), 10, 50), (Some(9), 0, 0)]));
     }
 }

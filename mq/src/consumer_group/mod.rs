@@ -44,7 +44,7 @@ pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
 pub(crate) use consumer_state::EMBEDDED_HOST;
 pub(crate) use coordinator::{Coordinator, check_id};
 pub use description::{ConsumerGroupDescription, MemberDescription};
-pub use lag::{Backlog, ConsumerGroupLag, LagReport, PartitionLag};
+pub use lag::{Backlog, ConsumerGroupLag, LagReport, PartitionLag, TopicLag};
 pub(crate) use lag::{Paged, PartitionBacklog, next_page, page};
 pub use op::{ConsumerGroupReply, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
 pub(crate) use timers::Timers;

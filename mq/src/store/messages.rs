@@ -67,6 +67,8 @@ pub enum Query {
     },
     /// Finds what a member has to check in the bucket of tiered storage.
     TierChecks(tier::CheckQuery),
+    /// Describes the delay topics whose target does not exist.
+    StrandedDelayTopics,
     /// Lists one page of topics from this name on, each with its number of partitions.
     PartitionCounts(String),
     /// Lists the committed offsets of one page of consumer groups, from this id on.

@@ -333,6 +333,7 @@ impl Engine for MqStore {
                 QueueReply::TierWork(queue.tier_work(now_ms, delete_delay_ms).into())
             }
             Query::TierChecks(query) => QueueReply::TierChecks(queue.tier_checks(&query).map(Box::new)),
+            Query::StrandedDelayTopics => QueueReply::Topics(queue.stranded_delay_topics().map(Ok).collect()),
             Query::PartitionCounts(first_topic) => {
                 let counts = queue.topics_from(&first_topic).map(|topic| (topic.name, topic.partitions));
                 QueueReply::PartitionCounts(crate::consumer_group::page(counts))

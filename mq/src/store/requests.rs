@@ -133,6 +133,10 @@ pub(crate) fn describe_topics_by_id(ids: Vec<u128>) -> QueueRead<ItemResults<Top
     QueueRead::new(Query::TopicsById(ids), topic_results)
 }
 
+pub(crate) fn stranded_delay_topics() -> QueueRead<Vec<TopicDescription>> {
+    QueueRead::new(Query::StrandedDelayTopics, |reply| topic_results(reply).into_iter().flatten().collect())
+}
+
 pub(crate) fn rewound_topics(names: Vec<String>) -> QueueRead<Vec<TopicDescription>> {
     QueueRead::new(Query::RewoundTopics(names), |reply| topic_results(reply).into_iter().flatten().collect())
 }

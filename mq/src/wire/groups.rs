@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::codec::{broker_messages, messages};
+use super::codec::messages;
 use super::error_code::ErrorCode;
 
 messages! {
@@ -248,23 +248,21 @@ messages! {
     }
 }
 
-broker_messages! {
-    struct DeleteGroupsRequest {
+messages! {
+    pub struct DeleteGroupsRequest {
         groups_names: Vec<String>,
     }
 
-    struct DeleteGroupsResponse {
+    pub struct DeleteGroupsResponse {
         throttle_time_ms: i32,
         results: Vec<DeletableGroupResult>,
     }
 
-    struct DeletableGroupResult {
+    pub struct DeletableGroupResult {
         group_id: String,
         error_code: ErrorCode,
     }
-}
 
-messages! {
     pub struct OffsetDeleteRequest {
         group_id: String,
         topics: Vec<TopicPartitions>,

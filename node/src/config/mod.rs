@@ -34,7 +34,7 @@ pub use embedded::Config;
 pub(crate) use listener::{Api, Listener, connectable};
 pub(crate) use resolve::Resolved;
 pub(crate) use sections::{PeerTransport, parse_name};
-pub(crate) use shared::for_console;
+pub(crate) use shared::{console_addr, for_console};
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
 pub(crate) use warnings::memory_warnings;
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use triune_console::{Configuration, SharedSetting, SharedSettings};
+use triune_listener::HostPort;
 use triune_member::limits::memory::SETTING as MEMORY_BUDGET;
 
+use super::listener::Listener;
 use super::normal_form::normal_form;
 use super::origin::Origin;
 use super::resolve::{Resolved, Setting};
@@ -28,6 +30,15 @@ pub(crate) fn for_console(config: &Resolved) -> Configuration {
         configuration.shared.insert(format!("--{}", key.flag), SharedSetting { value, is_derived });
     }
     configuration
+}
+
+/// Returns the address at which a browser reaches the console, if the admin port is open.
+pub(crate) fn console_addr(member: &Resolved) -> Option<HostPort> {
+    let port = member.port(Listener::Admin)?;
+    match &member.node.advertise_host {
+        Some(host) => format!("{host}:{}", port.addr.port()).parse().ok(),
+        None => Some(port.advertise.clone()),
+    }
 }
 
 /// The defaults that follow from another shared setting, whose difference is reported in their place.

@@ -131,7 +131,11 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
-        host.serve(http::serve(acceptor, admin::routes(&admin, &exporter), host.closing()));
+        let routes = admin::routes(&admin, &exporter).fallback(triune_console::not_found);
+        host.serve(http::serve(acceptor, routes, host.closing()));
+    }
+    if let Some(addr) = crate::config::console_addr(config) {
+        admin.console.advertise(format!("{}://{addr}/", listeners.scheme()));
     }
     let client = Client::new(listeners, kv, cache, mq, commits);
     let session = listeners.local_session().clone();

@@ -4,7 +4,6 @@ use std::io::Write as _;
 
 use triune_listener::tls::ClientAuth;
 
-use super::dev_variables;
 use crate::config::{Dev, DevCertificates, Listener, Resolved};
 use crate::shell::shell_quote;
 use crate::stderr;
@@ -32,7 +31,7 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
             redis_cli.map(|redis_cli| format!("printf '{EXAMPLE_TXN}' | {redis_cli}\n")),
         ]
     };
-    if let Some(addr) = dev_variables::console(member) {
+    if let Some(addr) = crate::config::console_addr(member) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
     if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != Listener::Etcd.default_port()) {

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use triune_listener::HostPort;
 use triune_listener::tls::ClientAuth;
 
-use crate::config::{Dev, DevCertificates, Listener, Resolved};
+use crate::config::{Dev, DevCertificates, Listener, Resolved, console_addr};
 
 /// Returns the variables for the open ports of `members`. None of them has a password.
 pub(super) fn of(dev: &Dev, members: &[&Resolved]) -> BTreeMap<&'static str, String> {
@@ -58,15 +57,6 @@ fn all(dev: &Dev, members: &[&Resolved]) -> Vec<(&'static str, Option<String>)> 
         ("TRIUNE_CACERT", ca),
         ("TRIUNE_CERT", cert),
         ("TRIUNE_KEY", key),
-        ("TRIUNE_CONSOLE_URL", first.and_then(console).map(|addr| format!("{http}{addr}/"))),
+        ("TRIUNE_CONSOLE_URL", first.and_then(console_addr).map(|addr| format!("{http}{addr}/"))),
     ]
-}
-
-/// Returns the address at which a browser reaches the console, if the admin port is open.
-pub(super) fn console(member: &Resolved) -> Option<HostPort> {
-    let port = member.port(Listener::Admin)?;
-    match &member.node.advertise_host {
-        Some(host) => format!("{host}:{}", port.addr.port()).parse().ok(),
-        None => Some(port.advertise.clone()),
-    }
 }

@@ -93,7 +93,7 @@ impl Carrier for Tunnel {
         let mut open = FuturesUnordered::new();
         let end = loop {
             tokio::select! {
-                end = &mut connection => break end.map_err(io::Error::other),
+                end = &mut connection => break end.map_err(connection_failed),
                 // HTTP/2 stops counting a call when it is reset, but its handler may still run. So the handlers need
                 // their own limit.
                 Some(pipe) = called.recv(), if open.len() < CALLS_MAX as usize => open.push(handler.handle(pipe)),
@@ -203,3 +203,7 @@ const UNSENT_BYTES_MAX: usize = 256 << 10;
 /// The usual size of a full message.
 const CHUNK_BYTES: usize = 64 << 10;
 const MESSAGE_BYTES_MAX: usize = 2 * UNSENT_BYTES_MAX;
+
+fn connection_failed(error: hyper::Error) -> io::Error {
+    io::Error::other(format!("{error}; if the other end is a member, check that its peer.transport is grpc"))
+}

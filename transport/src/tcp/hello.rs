@@ -172,7 +172,7 @@ impl HelloKind {
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum HelloError {
     /// The other end does not use this protocol.
-    #[error("not a triune peer")]
+    #[error("the other end is not a member, or its peer.transport is not tcp")]
     Magic,
     /// The other end uses TLS and this one does not. Configure TLS on both ends or on neither.
     #[error("the other end uses TLS, but this member does not")]

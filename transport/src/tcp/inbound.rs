@@ -4,7 +4,7 @@
 //! A connection needs one of `inbound_max` permits. Until its first hello it is in [`SilentConnections`], and is
 //! evicted if a new connection needs its permit.
 //!
-//! 1. An error closes only its own connection. It is logged and counted by reason.
+//! 1. An error closes only its own connection. It is counted by reason, and logged at a limited rate.
 //! 2. At most one session of a (peer, lane) is open. A newer link replaces the older one and waits for its `Down`.
 //! 3. A full receiver stops the reading of that connection, and of no other.
 //! 4. `Up`, the frames, `Down` and any crash hint of a session are delivered by one task, in that order.
@@ -23,7 +23,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument as _, debug, info, warn};
 
 use super::Shared;
@@ -33,6 +33,8 @@ use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Rejection};
 use super::outbound::set_tcp_timeouts;
 use crate::{Event, Exchange, Lane, LinkSession, NodeId};
+
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One accepted connection. It carries one pipe, or several if a proxy merges them.
 struct Connection {
@@ -45,6 +47,8 @@ struct Connection {
     /// The connection's permit, which moves here from [`SilentConnections`] at the first hello.
     permit: OnceLock<OwnedSemaphorePermit>,
     exchanges: mpsc::Sender<Exchange>,
+    /// When each kind of fault was last logged for this port. A health check that speaks HTTP repeats its fault forever.
+    warned_at: Arc<Mutex<BTreeMap<&'static str, Instant>>>,
 }
 
 /// The newest inbound connection of each peer and lane.
@@ -90,6 +94,7 @@ pub(super) async fn accept_all(
     mut stop: watch::Receiver<bool>,
 ) {
     let permits = Arc::new(Semaphore::new(shared.config.inbound_max));
+    let warned_at = Arc::default();
     let mut number = 0;
     let mut connections = JoinSet::new();
     loop {
@@ -113,6 +118,7 @@ pub(super) async fn accept_all(
                         number,
                         permit: OnceLock::new(),
                         exchanges: exchanges.clone(),
+                        warned_at: Arc::clone(&warned_at),
                     };
                     let span = tracing::debug_span!("peer_connection", %from);
                     connections.spawn(connection.serve(socket, evicted).instrument(span));
@@ -139,7 +145,13 @@ impl Connection {
     async fn serve(self, socket: TcpStream, evicted: oneshot::Receiver<()>) {
         let Shared { config, carrier, silent, .. } = &*self.shared;
         set_tcp_timeouts(&socket, Duration::from_millis(config.stall_ms));
-        let serving = async { carrier.serve(config.security.accept(socket, carrier.alpn()).await?, &self).await };
+        let serving = async {
+            // A load balancer checks a port by connecting and disconnecting.
+            if matches!(socket.peek(&mut [0]).await, Ok(0) | Err(_)) {
+                return Ok(());
+            }
+            carrier.serve(config.security.accept(socket, carrier.alpn()).await?, &self).await
+        };
         tokio::select! {
             biased;
             () = self.wait_until_idle(evicted) => {}
@@ -209,7 +221,12 @@ impl Connection {
 
     fn fault(&self, label: &'static str, reason: impl std::fmt::Display) {
         self.shared.stats.inbound_faults.add(label);
-        warn!(from = %self.from, %reason, "connection closed");
+        let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned_at.get(label).is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+            return debug!(from = %self.from, %reason, "connection closed");
+        }
+        warned_at.insert(label, Instant::now());
+        warn!(from = %self.from, %reason, "connection closed; others like it are not logged for a minute");
     }
 }
 

@@ -102,6 +102,8 @@ pub struct Keyspace {
     pub(crate) stream_node_entries: u32,
     /// Whether the running command has waited before. A value of another type at its key is then no error.
     pub(crate) has_blocked: bool,
+    /// The version of the semantics that the running command was logged with.
+    pub(crate) revision: u32,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
     pub(crate) no_touch: bool,
     /// A replica sets it for the time of one command.
@@ -204,6 +206,7 @@ impl Keyspace {
             use_tracker: UseTracker::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
             has_blocked: false,
+            revision: 0,
             no_touch: false,
             fill_mode: FillMode::Grant,
             freshness: Freshness::Unknown,

@@ -81,6 +81,10 @@ impl View<'_> {
         self.keyspace.has_blocked
     }
 
+    pub(crate) fn revision(&self) -> u32 {
+        self.keyspace.revision
+    }
+
     /// Charges `work` to the command, and fails if that exceeds its limit. Call it before changing anything.
     ///
     /// A command delays the log, so its work is limited, and is estimated beforehand from the sizes of its

@@ -598,6 +598,7 @@ impl BatchExecution {
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
         keyspace.has_blocked = self.batch.has_blocked;
+        keyspace.revision = self.batch.revision;
 
         match (command, call) {
             (Err(error), _) => out.error(error),

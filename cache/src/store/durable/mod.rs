@@ -445,7 +445,7 @@ impl Loader {
 
 impl Batch {
     /// The version of the commands' semantics. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 10;
+    pub const REVISION: u32 = 11;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {

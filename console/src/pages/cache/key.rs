@@ -1,14 +1,19 @@
 //! Shows one cache key: its type, memory and expiry, and its value or a page of its elements.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use bytes::Bytes;
 use maud::{Markup, Render as _, html};
 use triune_cache::internal::service::Reply;
 
-use super::connection::Connection;
+use super::connection::{Connection, REPLY_BYTES_MAX};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
-use crate::markup::{Details, key, stats, table, value};
+use crate::markup::{key, stats, table};
 use crate::pages::request::{Failure, PageRequest, ROWS_MAX};
+use crate::pages::{PAGE_MEMORY_BYTES, whole};
 use crate::text::{count, duration, preview, size};
+use crate::value::{Details, Value};
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -22,9 +27,11 @@ enum Kind {
 
 /// The part of a value that a page shows.
 struct Part {
+    database: u8,
+    name: Vec<u8>,
     kind: Kind,
-    /// An index, or the cursor of a hash or a set. A stream always shows its newest entries.
-    from: u64,
+    /// An index, the cursor of a hash or a set, or the ID of a stream's entry.
+    from: String,
     /// The number of elements to fetch.
     count: u64,
 }
@@ -39,13 +46,21 @@ pub(super) async fn show(request: &PageRequest, cache: &mut Connection) -> Resul
     let bytes = cache.call(&[b"MEMORY", b"USAGE", name]).await?;
     let length = cache.call(&[kind.length_command(), name]).await?.number().unwrap_or(0).cast_unsigned();
 
+    // One element can be larger than a page's memory. More is taken only if it is free, because the page holds some.
+    let key_bytes = bytes.number().unwrap_or(0).cast_unsigned();
+    let reader = request.reader();
+    let extra_bytes =
+        (key_bytes as usize).min(ELEMENT_BYTES_MAX).min(reader.bytes_max().saturating_sub(PAGE_MEMORY_BYTES));
+    let is_large = key_bytes > REPLY_BYTES_MAX / 2 && !matches!(kind, Kind::String);
+    let extra = is_large.then(|| reader.reserve_if_free(extra_bytes)).flatten();
+    cache.allow_replies(REPLY_BYTES_MAX + extra.as_ref().map_or(0, |it| it.bytes() as u64));
+
     // Large elements come in shorter pages.
-    let element_bytes = bytes.number().unwrap_or(0).cast_unsigned() / length.max(1);
-    let elements = (PAGE_BYTES / element_bytes.max(1)).clamp(1, ROWS_MAX as u64);
-    let part = Part { kind, from: request.number("from").unwrap_or(0), count: elements };
-    let reply = part.read(cache, name).await?;
+    let element_bytes = key_bytes / length.max(1);
+    let part = Part::new(request, kind, PAGE_BYTES / element_bytes.max(1));
+    let reply = part.read(cache).await?;
     let next = part.next(&reply, length);
-    let content = blocking(move || part.render(&reply)).await;
+    let content = blocking(move || part.render(&reply, length)).await;
     Ok(html! {
         h2 { (key(name)) }
         (stats([
@@ -55,8 +70,33 @@ pub(super) async fn show(request: &PageRequest, cache: &mut Connection) -> Resul
             ("Expires", expiry(&ttl_ms)),
         ]))
         (content)
-        @if let Some(next) = next { p.pager { a href=(request.link_with("from", next.to_string())) { "Next" } } }
+        @if let Some(next) = next { p.pager { a href=(request.link_with("from", next)) { "Next" } } }
     })
+}
+
+/// Reads a whole string, or the element that has the URL's digest. A set's member has no other address.
+pub(super) async fn value(request: &PageRequest, cache: &mut Connection) -> Result<Option<Bytes>, Failure> {
+    let name = request.bytes("key");
+    let Some(kind) = Kind::named(&preview(cache.call(&[b"TYPE", name]).await?.bytes())) else { return Ok(None) };
+    let wanted = request.number::<u64>("digest");
+    let reply = match kind {
+        Kind::String => cache.call(&[b"GET", name]).await?,
+        _ => Part::new(request, kind, request.number("count").unwrap_or(1)).read(cache).await?,
+    };
+    Ok(blocking(move || find(reply, &|text| matches!(kind, Kind::String) || Some(digest(text)) == wanted)).await)
+}
+
+/// Returns the first string in a reply that is wanted.
+fn find(reply: Reply, is_wanted: &dyn Fn(&[u8]) -> bool) -> Option<Bytes> {
+    match reply {
+        Reply::Text(text) => is_wanted(&text).then(|| text.into()),
+        Reply::Array(items) => items.into_iter().find_map(|item| find(item, is_wanted)),
+        _ => None,
+    }
+}
+
+fn digest(bytes: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes)
 }
 
 /// Formats the reply of `PTTL`.
@@ -100,57 +140,97 @@ impl Kind {
 }
 
 impl Part {
-    async fn read(&self, cache: &mut Connection, name: &[u8]) -> Result<Reply, Failure> {
-        let [from, last, count] = [self.from, self.end() - 1, self.count].map(|number| number.to_string().into_bytes());
+    /// Begins where the URL says.
+    fn new(request: &PageRequest, kind: Kind, count: u64) -> Self {
+        let from = match kind {
+            Kind::Stream => Some(request.text("from")).filter(|id| !id.is_empty()).unwrap_or_else(|| "+".into()),
+            _ => request.number::<u64>("from").unwrap_or(0).to_string(),
+        };
+        let name = request.bytes("key").to_vec();
+        Self { database: super::database(request), name, kind, from, count: count.clamp(1, ROWS_MAX as u64) }
+    }
+
+    async fn read(&self, cache: &mut Connection) -> Result<Reply, Failure> {
+        let (name, from) = (self.name.as_slice(), self.from.as_bytes());
+        let numbers = [self.end() - 1, self.count, Value::SHOWN_BYTES_MAX as u64 - 1];
+        let [last, count, last_byte] = numbers.map(|number| number.to_string().into_bytes());
         let command: &[&[u8]] = match self.kind {
-            Kind::String => &[b"GETRANGE", name, b"0", b"65535"],
-            Kind::Hash => &[b"HSCAN", name, &from, b"COUNT", &count],
-            Kind::List => &[b"LRANGE", name, &from, &last],
-            Kind::Set => &[b"SSCAN", name, &from, b"COUNT", &count],
-            Kind::SortedSet => &[b"ZRANGE", name, &from, &last, b"WITHSCORES"],
-            Kind::Stream => &[b"XREVRANGE", name, b"+", b"-", b"COUNT", &count],
+            Kind::String => &[b"GETRANGE", name, b"0", &last_byte],
+            Kind::Hash => &[b"HSCAN", name, from, b"COUNT", &count],
+            Kind::List => &[b"LRANGE", name, from, &last],
+            Kind::Set => &[b"SSCAN", name, from, b"COUNT", &count],
+            Kind::SortedSet => &[b"ZRANGE", name, from, &last, b"WITHSCORES"],
+            Kind::Stream => &[b"XREVRANGE", name, from, b"-", b"COUNT", &count],
         };
         cache.call(command).await
     }
 
-    const fn end(&self) -> u64 {
-        self.from.saturating_add(self.count)
+    /// The index of the first element, in a list or a sorted set.
+    fn start(&self) -> u64 {
+        self.from.parse().unwrap_or(0)
     }
 
-    /// Returns where the next page begins, if there is one.
-    fn next(&self, reply: &Reply, length: u64) -> Option<u64> {
+    fn end(&self) -> u64 {
+        self.start().saturating_add(self.count)
+    }
+
+    /// Returns where the next page begins, if there may be one.
+    fn next(&self, reply: &Reply, length: u64) -> Option<String> {
         match self.kind {
-            Kind::Hash | Kind::Set => reply.page().0,
-            Kind::List | Kind::SortedSet => Some(self.end()).filter(|end| *end < length),
-            Kind::String | Kind::Stream => None,
+            Kind::String => None,
+            Kind::Hash | Kind::Set => reply.page().0.map(|cursor| cursor.to_string()),
+            Kind::List | Kind::SortedSet => (self.end() < length).then(|| self.end().to_string()),
+            Kind::Stream => {
+                let is_full = reply.items().len() as u64 == self.count && self.count < length;
+                let last_id = reply.items().last().filter(|_| is_full)?.items().first()?;
+                Some(format!("({}", preview(last_id.bytes())))
+            }
         }
     }
 
-    fn render(&self, reply: &Reply) -> Markup {
-        let closed = |reply: &Reply| value(reply.bytes(), Details::Collapsed);
+    /// Returns the URL of a whole string or element, which is read from the place `from` on.
+    fn url(&self, value: Value<'_>, from: &[u8], count: u64) -> String {
+        let [database, count, digest] = [self.database.into(), count, digest(value.start)].map(|it| it.to_string());
+        let numbers = [("database", &database), ("count", &count), ("digest", &digest)];
+        let place = [("key", self.name.as_slice()), ("from", from)];
+        whole::url("cache", value.bytes, place.into_iter().chain(numbers.map(|(name, text)| (name, text.as_bytes()))))
+    }
+
+    /// `length` is the number of bytes of a string.
+    fn render(&self, reply: &Reply, length: u64) -> Markup {
+        let closed_at = |reply: &Reply, from: &[u8], count| {
+            let value = Value::of(reply.bytes());
+            value.render(Details::Collapsed, || self.url(value, from, count))
+        };
+        let closed = |reply: &Reply| closed_at(reply, self.from.as_bytes(), self.count);
+        let at_index = |reply: &Reply, index: u64| closed_at(reply, index.to_string().as_bytes(), 1);
         let (_, scanned) = reply.page();
         match self.kind {
-            Kind::String => value(reply.bytes(), Details::Expanded),
+            Kind::String => {
+                let value = Value { start: reply.bytes(), bytes: length };
+                value.render(Details::Expanded, || self.url(value, b"", 1))
+            }
             Kind::Hash => {
                 let rows = pairs(scanned).map(|[field, content]| [key(field.bytes()), closed(content)]);
                 table("elements", [Name("Field"), Text("Value")], rows)
             }
             Kind::List => {
-                let rows = reply.items().iter().zip(self.from..).map(|(item, index)| [index.render(), closed(item)]);
+                let rows = reply.items().iter().zip(self.start()..).map(|(item, at)| [at.render(), at_index(item, at)]);
                 table("elements", [Number("Index"), Text("Value")], rows)
             }
             Kind::Set => table("elements", [Text("Member")], scanned.iter().map(|member| [closed(member)])),
             Kind::SortedSet => {
-                let rows =
-                    pairs(reply.items()).map(|[member, score]| [preview(score.bytes()).render(), closed(member)]);
+                let rows = pairs(reply.items())
+                    .zip(self.start()..)
+                    .map(|([member, score], rank)| [preview(score.bytes()).render(), at_index(member, rank)]);
                 table("elements", [Number("Score"), Text("Member")], rows)
             }
             Kind::Stream => {
-                let fields = |fields: &Reply| {
-                    html! { @for [field, content] in pairs(fields.items()) { div.field { (key(field.bytes())) (closed(content)) } } }
+                let fields = |id: &Reply, fields: &Reply| {
+                    html! { @for [field, content] in pairs(fields.items()) { div.field { (key(field.bytes())) (closed_at(content, id.bytes(), 1)) } } }
                 };
                 let entries = reply.items().iter().flat_map(|entry| pairs(entry.items()));
-                let rows = entries.map(|[id, content]| [key(id.bytes()), fields(content)]);
+                let rows = entries.map(|[id, content]| [key(id.bytes()), fields(id, content)]);
                 table("elements", [Name("ID, newest first"), Text("Fields")], rows)
             }
         }
@@ -163,3 +243,5 @@ fn pairs(items: &[Reply]) -> impl Iterator<Item = &[Reply; 2]> {
 
 /// The approximate size of one page of a collection.
 const PAGE_BYTES: u64 = 256 << 10;
+/// The largest request that a member can be set to accept.
+const ELEMENT_BYTES_MAX: usize = 128 << 20;

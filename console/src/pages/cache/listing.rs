@@ -9,6 +9,7 @@ use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};
 use crate::pages::request::{Failure, PageRequest, link};
 use crate::text::preview;
+use crate::value::Value;
 
 pub(super) async fn show(request: &PageRequest, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
     let (found, next) = scan(request, cache).await?;
@@ -29,12 +30,12 @@ pub(super) async fn show(request: &PageRequest, cache: &mut Connection, database
             preview(kind.bytes()).render(),
             memory(bytes).render(),
             expiry(ttl_ms).render(),
-            html! { @if let Some(text) = beginning { code.line { (preview(text.bytes())) } } },
+            html! { @if let Some(line) = beginning { code.line { (line) } } },
         ]);
     }
     Ok(html! {
         (table("keys", [Name("Key"), Name("Type"), Number("Memory"), Name("Expires"), Text("Value preview")], rows))
-        @if keys.is_empty() { p.dim { @if next.is_some() { "No key matches in this part of the database." } @else { "No keys." } } }
+        @if keys.is_empty() { p.dim { @if next.is_some() { "No key matches in this part of the database." } @else if request.bytes("pattern").is_empty() { "No keys." } @else { "No key matches." } } }
         @if let Some(next) = next { p.pager { a href=(request.link_with("cursor", next.to_string())) { "Next" } } }
     })
 }
@@ -42,6 +43,8 @@ pub(super) async fn show(request: &PageRequest, cache: &mut Connection, database
 /// Returns the next keys, sorted, and the cursor after them unless the database has no more.
 async fn scan(request: &PageRequest, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
     let pattern = Some(request.bytes("pattern")).filter(|pattern| !pattern.is_empty()).unwrap_or(b"*");
+    // A backslash stands for itself, as in the keys that the page shows.
+    let pattern = &Vec::from_iter(pattern.split(|byte| *byte == b'\\')).join(&br"\\"[..]);
     let mut next = Some(request.number::<u64>("cursor").unwrap_or(0));
     let mut keys = Vec::new();
     for _ in 0..SCANS_MAX {
@@ -56,11 +59,17 @@ async fn scan(request: &PageRequest, cache: &mut Connection) -> Result<(Vec<Vec<
     Ok((keys, next))
 }
 
-/// Returns the first bytes of each string among the keys.
-async fn beginnings(cache: &mut Connection, keys: &[Vec<u8>], kinds: &[Reply]) -> Result<Vec<Reply>, Failure> {
+/// Returns the first line of each string among the keys.
+async fn beginnings(cache: &mut Connection, keys: &[Vec<u8>], kinds: &[Reply]) -> Result<Vec<String>, Failure> {
     let strings = keys.iter().zip(kinds).filter(|(_, kind)| is_string(kind));
     let strings = Vec::from_iter(strings.map(|(key, _)| key.clone()));
-    cache.for_each_key(&[b"GETRANGE"], &strings, &[b"0", b"159"]).await
+    let last = (Value::LINE_BYTES_MAX - 1).to_string();
+    let starts = cache.for_each_key(&[b"GETRANGE"], &strings, &[b"0", last.as_bytes()]).await?;
+    let lengths = cache.for_each_key(&[b"STRLEN"], &strings, &[]).await?;
+    let line = |(start, length): (&Reply, Reply)| {
+        Value { start: start.bytes(), bytes: length.number().unwrap_or(0).cast_unsigned() }.line()
+    };
+    Ok(starts.iter().zip(lengths).map(line).collect())
 }
 
 fn is_string(kind: &Reply) -> bool {

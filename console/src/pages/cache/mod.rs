@@ -10,48 +10,72 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::response::Response;
+use bytes::Bytes;
 use maud::{Markup, html};
 use tokio::time::timeout;
 use triune_cache::DATABASES;
 
-use self::connection::Connection;
+use self::connection::{Connection, no_leader};
 use super::request::{Failure, Page, PageRequest, link, text_field};
 use crate::cluster::Cluster;
-use crate::markup::stats;
+use crate::markup::{optional, stats};
 use crate::text::{count, size};
 
 pub(super) async fn cache(request: PageRequest) -> Response {
-    let database = request.number::<u8>("database").unwrap_or(0);
+    let database = database(&request);
     let fields = html! {
         label { span { "Database" } input type="number" name="database" min="0" max=(DATABASES - 1) value=(database); }
         (text_field(&request, "Pattern, such as cart:*", "pattern"))
         // This field is always empty, because a key that stays in it would hide the list.
         label { span { "Exact key" } input type="search" name="key"; }
     };
-    let silent = |_| Err(Failure::unavailable("The cache is not responding. The cluster may have no leader."));
-    let content = timeout(TIMEOUT, content(&request, database)).await.unwrap_or_else(silent);
-    request.respond(Page::still("cache", "Cache").with_fields(fields), content)
+    request.respond(Page::still("cache", "Cache").with_fields(fields), with_leader(&request, content(&request)).await)
 }
 
-async fn content(request: &PageRequest, database: u8) -> Result<Markup, Failure> {
+/// Reads the string or the element that a link of a key's page names. The replies may have `bytes_max`.
+pub(super) async fn value(request: &PageRequest, bytes_max: u64) -> Result<Option<Bytes>, Failure> {
+    with_leader(request, async {
+        let mut cache = Connection::open(request).await?;
+        cache.allow_replies(bytes_max);
+        key::value(request, &mut cache).await
+    })
+    .await
+}
+
+fn database(request: &PageRequest) -> u8 {
+    request.number("database").unwrap_or(0)
+}
+
+/// Runs reads of the cache, which need a leader.
+async fn with_leader<T>(request: &PageRequest, reads: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     request.require_current_users()?;
-    let mut cache = Connection::open(request, database).await?;
-    if !request.bytes("key").is_empty() {
-        return key::show(request, &mut cache).await;
+    if !request.has_leader() {
+        return Err(no_leader());
+    }
+    let silent = |_| Err(Failure::unavailable("The cache is not responding. The cluster may have no leader."));
+    timeout(TIMEOUT, reads).await.unwrap_or_else(silent)
+}
+
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    // The form sends both fields. A link to the empty key has no pattern.
+    if !request.bytes("key").is_empty() || (request.has("key") && !request.has("pattern")) {
+        return key::show(request, &mut Connection::open(request).await?).await;
     }
 
-    // A user with only ACL rules may lack permission to `INFO`.
-    let info = cache.call(&[b"INFO", b"memory", b"stats", b"keyspace"]).await;
-    let cluster = request.site.status_poll.current().await;
-    let summary =
-        info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes()), &cluster));
-    // A role does not allow `SCAN`. Merely opening the page must not put a denial into the audit log.
-    let keys = if request.is_root() || request.has("pattern") {
-        listing::show(request, &mut cache, database).await?
+    // Merely opening the page must not put a denial into the audit log. A role allows neither `INFO` nor `SCAN`.
+    let summary = if request.visitor.may_monitor() {
+        Some(summary(&Connection::info(request).await?, &*request.site.status_poll.current().await))
+    } else {
+        None
+    };
+    let has_rules = request.visitor.account.as_ref().is_some_and(|account| !account.user.rules.is_empty());
+    let is_asked = !request.bytes("pattern").is_empty() || (has_rules && request.has("pattern"));
+    let keys = if request.is_root() || is_asked {
+        listing::show(request, &mut Connection::open(request).await?, database(request)).await?
     } else {
         html! { p.dim { "Enter a key, or a pattern if your ACL rules allow SCAN." } }
     };
-    Ok(html! { (summary) h2 { "Keys in database " (database) } (keys) })
+    Ok(html! { (optional(summary)) h2 { "Keys in database " (database(request)) } (keys) })
 }
 
 /// Shows the main stats of a reply to `INFO`, and links to the databases that have keys.

@@ -26,6 +26,7 @@ pub use self::search::{Cursor, Findings, Search};
 use super::monitor::{Monitor, Sizes};
 use super::permissions::{AclOperation, Permissions};
 use crate::consumer_group::{ConsumerGroupDescription, LagReport};
+use crate::store::permissions::ResourceType;
 use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::{BatchError, QueueError, TopicDescription};
@@ -98,7 +99,7 @@ impl Inspector {
                 permissions.consumer_group(AclOperation::Describe, &consumer_group.id).is_ok()
             });
             for consumer_group in &mut report.groups {
-                consumer_group.topics.retain(|(topic, _)| is_visible(topic));
+                consumer_group.topics.retain(|topic| is_visible(&topic.name));
             }
             report
         };
@@ -192,6 +193,23 @@ impl Inspector {
             description
         };
         Ok(blocking(&THREADS, decode).await)
+    }
+
+    /// Lists the delay topics whose target does not exist, each with the name of that target. The caller checks
+    /// permissions.
+    pub async fn stranded_delay_topics(&self) -> Option<Vec<(String, String)>> {
+        let topics = self.monitor.query_first_group(requests::stranded_delay_topics()).await?;
+        topics.iter().map(|topic| Some((topic.name.clone(), topic.settings.delay_target()?.to_owned()))).collect()
+    }
+
+    /// Whether the user may describe any topic.
+    pub fn may_see_topics(visitor: &Visitor) -> bool {
+        permissions_to_describe(visitor).covers_any(ResourceType::Topic)
+    }
+
+    /// Whether the user may describe any consumer group.
+    pub fn may_see_consumer_groups(visitor: &Visitor) -> bool {
+        permissions_to_describe(visitor).covers_any(ResourceType::Group)
     }
 
     /// Whether the user may read the records of a topic.

@@ -94,14 +94,15 @@ impl Inspector {
         Ok(count.total())
     }
 
-    /// Returns the age in ms of the first record from `offset` on, by the newest timestamp in its batch. It is `None`
-    /// if that batch has no timestamp or cannot be read, or if the user may not describe the topic.
+    /// Returns the age in ms of the first record from `offset` on. It is `None` if that has no timestamp or cannot be
+    /// read, or if the user may not describe the topic.
     pub async fn age_ms(&self, visitor: &Visitor, topic: &str, partition: i32, offset: i64) -> Option<u64> {
         permissions_to_describe(visitor).topic(AclOperation::Describe, topic).ok()?;
         let topic = self.monitor.query_first_group(requests::describe_topics(vec![topic.into()])).await?.pop()?.ok()?;
         let fetched = self.monitor.probe(Start { topic: &topic, partition, offset, time_ms: None }).await?;
-        let time_ms = first_batch(&fetched)?.view().time_ms()?;
-        Some(self.monitor.wall_time_ms().saturating_sub(time_ms.unsigned_abs()))
+        let batch = first_batch(&fetched)?;
+        let time_ms = blocking(&THREADS, move || first_time_ms(&batch, offset)).await?;
+        Some(self.monitor.wall_time_ms().saturating_sub(time_ms.try_into().ok()?))
     }
 
     pub(super) async fn fetch(&self, visitor: &Visitor, start: Start<'_>) -> Result<Response, InspectError> {
@@ -121,6 +122,13 @@ fn readable(response: Option<Response>) -> Result<Response, InspectError> {
 
 fn first_batch(fetched: &Response) -> Option<Batch> {
     fetched.records.iter().cloned().flat_map(Batch::split).next()
+}
+
+/// Returns the timestamp of the first record from `offset` on, or that of the batch if compaction has removed them.
+fn first_time_ms(batch: &Batch, offset: i64) -> Option<i64> {
+    let mut is_first = true;
+    let (records, _) = batch.some_records(|it| it.offset >= offset && std::mem::take(&mut is_first), 0).ok()?;
+    records.first().map(|record| record.timestamp_ms).or_else(|| batch.view().time_ms())
 }
 
 pub(super) fn committed_filter(fetched: &Response) -> CommittedFilter {

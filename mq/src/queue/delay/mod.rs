@@ -31,7 +31,7 @@ use super::isolation::AbortedRanges;
 use super::plan::Store;
 use super::rows::PartitionId;
 use super::topics::{Topic, Topics};
-use crate::{Batch, NewTopic, QueueError, Setting, Settings, family};
+use crate::{Batch, NewTopic, QueueError, Setting, Settings, TopicDescription, family};
 
 /// The partitions of delay topics that have new or due records. It does not borrow the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,6 +132,13 @@ impl Due {
 }
 
 impl Queue {
+    /// Describes the delay topics whose target was deleted. Their records wait until it exists again.
+    pub(crate) fn stranded_delay_topics(&self) -> impl Iterator<Item = TopicDescription> {
+        let is_stranded =
+            |topic: &&Topic| topic.settings.delay_target().is_some() && self.topics.target_of(topic).is_none();
+        self.topics.iter().filter(is_stranded).map(Topic::describe)
+    }
+
     pub(crate) const fn delay_partitions(&self) -> usize {
         self.topics.delay_partitions.total()
     }

@@ -17,7 +17,8 @@ use triune_listener::blocking::{Endpoint, Stream};
 use triune_mq::internal::calls::{self, EARLIEST, IfMissing, LATEST};
 use triune_mq::wire::{
     Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchPartitionResponse, FetchRequest, FetchTopic,
-    MetadataRequest, MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,
+    ListOffsetsRequest, MetadataRequest, MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest,
+    decode_response,
 };
 use triune_mq::{Batch, Countback, OffsetCount};
 
@@ -205,6 +206,21 @@ impl Client {
         Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
     }
 
+    /// Like [`Self::offsets`], up to the high watermark.
+    pub(super) fn all_offsets(&mut self, topic: &str, partitions: Range<i32>) -> anyhow::Result<Vec<Range<i64>>> {
+        let mut list = |timestamp| self.list_offsets(topic, partitions.clone(), timestamp, READ_UNCOMMITTED);
+        Ok(list(EARLIEST)?.into_iter().zip(list(LATEST)?).map(|(start, end)| start..end).collect())
+    }
+
+    /// Returns the indexes of a topic's partitions, or `None` if it does not exist or the user may not describe it.
+    pub(super) fn visible_partitions(&mut self, topic: &str) -> anyhow::Result<Option<Range<i32>>> {
+        let hidden = [ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, ErrorCode::TOPIC_AUTHORIZATION_FAILED];
+        match self.topic(topic) {
+            Err(error) if error.downcast_ref().is_some_and(|code| hidden.contains(code)) => Ok(None),
+            found => Ok(Some(select_partitions(&found?, None)?)),
+        }
+    }
+
     /// Returns where `offset` lies among the `stored` offsets of a partition. A negative one counts back from their end.
     pub(super) fn resolve(&mut self, partition: &Partition, stored: Range<i64>, offset: i64) -> anyhow::Result<i64> {
         if offset >= 0 {
@@ -262,9 +278,20 @@ impl Client {
         partitions: Range<i32>,
         timestamp: i64,
     ) -> anyhow::Result<Vec<i64>> {
+        self.list_offsets(topic, partitions, timestamp, READ_COMMITTED)
+    }
+
+    fn list_offsets(
+        &mut self,
+        topic: &str,
+        partitions: Range<i32>,
+        timestamp: i64,
+        isolation_level: i8,
+    ) -> anyhow::Result<Vec<i64>> {
         let mut offsets = BTreeMap::new();
         self.at_replicas(partitions.map(|index| (topic.into(), index)).collect(), |client, partitions| {
             let request = calls::list_offsets(topic, partitions.iter().map(|(_, index)| *index), timestamp);
+            let request = ListOffsetsRequest { isolation_level, ..request };
             let mut rejected = Rejected::new();
             for found in client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions) {
                 let index = found.partition_index;
@@ -393,6 +420,8 @@ fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Like [`EARLIEST`], without the records that are only in object storage (KIP-405).
 pub(super) const EARLIEST_LOCAL: i64 = -4;
+const READ_UNCOMMITTED: i8 = 0;
+const READ_COMMITTED: i8 = 1;
 /// A member holds a request for up to 10 s during an election.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 100 << 20;

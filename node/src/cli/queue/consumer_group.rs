@@ -1,11 +1,15 @@
-//! `triune consumer-group`: lists consumer groups and share groups, shows their lag, changes their settings and moves
-//! their offsets.
+//! `triune consumer-group`: lists consumer groups and share groups, shows their lag, changes their settings, moves
+//! their offsets and deletes them.
 
-use anyhow::{Context as _, ensure};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use anyhow::{Context as _, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
+use triune_mq::internal::consumer_group::{ConsumerGroupDescription, PartitionLag};
 use triune_mq::wire::{
-    AlterShareGroupOffsetsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest, DescribedGroup,
+    AlterShareGroupOffsetsRequest, DeleteGroupsRequest, DescribeGroupsRequest, DescribeShareGroupOffsetsRequest,
     DescribedShareGroup, ErrorCode, ListGroupsRequest, OffsetCommitRequest, OffsetCommitRequestPartition,
     OffsetCommitRequestTopic, OffsetFetchRequest, RESOURCE_GROUP, ShareGroupDescribeRequest, ShareOffsetsOfGroup,
     ShareStart, ShareStartsTopic,
@@ -31,6 +35,7 @@ enum Action {
     List(Format),
     /// Show a group's members, and its offset and lag in each partition
     ///
+    /// Where a consumer group has never committed, every record counts as lag.
     /// For a share group, the offset is that of the oldest unfinished record, and the lag counts all unfinished ones.
     Describe {
         group: String,
@@ -56,6 +61,11 @@ enum Action {
     ///
     /// Both happen in one commit, also while the group has members. This command needs the etcd port too.
     Skip(skip::Options),
+    /// Delete groups with their offsets. Their consumers must be stopped
+    Delete {
+        #[arg(required = true, value_name = "GROUP")]
+        groups: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -88,6 +98,8 @@ struct Group {
     state: String,
     /// The member id, the client id and the host of each member.
     members: Vec<[String; 3]>,
+    /// The topics that are assigned to the members of a consumer group.
+    topics: BTreeSet<String>,
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
@@ -105,6 +117,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
             settings::list(client, RESOURCE_GROUP, &group).with_context(|| format!("group {group}"))?.render(format)
         }
         Action::Reset(options) => reset(client, options)?,
+        Action::Delete { groups } => return delete(client, groups),
         Action::Skip(options) => {
             let etcd = etcd.context("this command needs the etcd port too; pass --endpoints")?;
             let group = &options.group;
@@ -117,6 +130,23 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     };
     print_line(&output);
     Ok(())
+}
+
+/// Deletes each group that it can, and fails if one is left.
+fn delete(client: &mut Client, groups_names: Vec<String>) -> anyhow::Result<()> {
+    let mut failures = Vec::new();
+    for result in client.call(&DeleteGroupsRequest { groups_names })?.results {
+        let group = result.group_id;
+        match result.error_code {
+            ErrorCode::NONE => print_line(&format!("deleted group {group}")),
+            ErrorCode::GROUP_ID_NOT_FOUND => failures.push(format!("the group {group} does not exist")),
+            ErrorCode::NON_EMPTY_GROUP => {
+                failures.push(format!("the group {group} has active members; stop them first"))
+            }
+            code => failures.push(format!("cannot delete the group {group}: {code}")),
+        }
+    }
+    if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
 }
 
 /// Returns a line if the group names a dead-letter topic that cannot be used yet.
@@ -147,40 +177,54 @@ fn list(client: &mut Client) -> anyhow::Result<Listing<3>> {
 fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<String> {
     let group = find(client, id)?;
     ensure!(group.state != "Dead", "the group {id} does not exist");
-    let offsets = if group.is_share_group { start_offsets(client, id)? } else { committed_offsets(client, id)? };
+    let (offsets, deleted) = if group.is_share_group {
+        (start_offsets(client, id)?, 0)
+    } else {
+        committed_offsets(client, id, &group.topics)?
+    };
     let mut members = Listing::new(["MEMBER", "CLIENT", "HOST"]);
     for member in &group.members {
         members.push(member.clone().map(Into::into));
     }
     let state = &group.state;
     if format.json {
-        return Ok(json!({ "state": state, "offsets": offsets.to_json(), "members": members.to_json() }).to_string());
+        let (offsets, members) = (offsets.to_json(), members.to_json());
+        return Ok(
+            json!({ "state": state, "offsets": offsets, "deleted_unread": deleted, "members": members }).to_string()
+        );
     }
+    let deleted = if deleted == 0 { String::new() } else { format!("records that were deleted unread: {deleted}\n") };
     let members = if group.members.is_empty() { String::new() } else { format!("\n\n{}", members.to_table()) };
-    Ok(format!("state: {state}\n{}{members}", offsets.to_table()))
+    Ok(format!("state: {state}\n{deleted}{}{members}", offsets.to_table()))
 }
 
-fn committed_offsets(client: &mut Client, id: &str) -> anyhow::Result<Listing<5>> {
-    let mut committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
-    committed.error_code.into_result()?;
-    let mut offsets = Listing::new(["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
-    committed.topics.sort_by(|a, b| a.name.cmp(&b.name));
-    for mut topic in committed.topics {
-        topic.partitions.sort_by_key(|partition| partition.partition_index);
-        let count = topic.partitions.iter().map(|partition| partition.partition_index + 1).max().unwrap_or(0);
-        let stored = client.offsets(&topic.name, 0..count)?;
-        for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
-            let index = partition.partition_index;
-            let offset = partition.committed_offset;
-            let held = stored.get(index as usize).context("the response is missing a partition")?;
-            let end = held.end;
-            // The count fails if retention has deleted the gap, or if the user may only describe the topic.
-            let counted = client.count_offsets(&(topic.name.clone(), index), offset..end);
-            let lag = counted.unwrap_or_else(|_| (end - offset.max(held.start)).max(0));
-            offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
+/// Lists every partition of the topics that the group reads. Also returns how many records were deleted unread.
+fn committed_offsets(client: &mut Client, id: &str, assigned: &BTreeSet<String>) -> anyhow::Result<(Listing<5>, u64)> {
+    let response = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
+    response.error_code.into_result()?;
+    let mut committed = BTreeMap::<String, BTreeMap<i32, i64>>::new();
+    for topic in response.topics {
+        for at in topic.partitions.iter().filter(|at| at.committed_offset >= 0) {
+            committed.entry(topic.name.clone()).or_default().insert(at.partition_index, at.committed_offset);
         }
     }
-    Ok(offsets)
+
+    let mut listing = Listing::new(["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
+    let mut deleted = 0_u64;
+    for topic in BTreeSet::from_iter(committed.keys().chain(assigned)) {
+        let Some(partitions) = client.visible_partitions(topic)? else { continue };
+        for (index, stored) in partitions.clone().zip(client.all_offsets(topic, partitions)?) {
+            let offset = committed.get(topic).and_then(|offsets| offsets.get(&index)).copied();
+            // The count fails for deleted offsets, and if the user may only describe the topic.
+            let count = |offsets: Range<i64>| {
+                client.count_offsets(&(topic.clone(), index), offsets.clone()).unwrap_or(offsets.end - offsets.start)
+            };
+            let PartitionLag { lag, discarded, .. } = PartitionLag::measure(index, offset, stored.clone(), count);
+            deleted = deleted.saturating_add(discarded);
+            listing.push([topic.clone().into(), index.into(), offset.into(), stored.end.into(), lag.into()]);
+        }
+    }
+    Ok((listing, deleted))
 }
 
 fn start_offsets(client: &mut Client, id: &str) -> anyhow::Result<Listing<5>> {
@@ -277,16 +321,17 @@ fn set_start_offsets(
 
 fn find(client: &mut Client, id: &str) -> anyhow::Result<Group> {
     let mut response = client.call(&DescribeGroupsRequest { groups: vec![id.into()], ..Default::default() })?;
-    let DescribedGroup { error_code, group_state, members, .. } =
-        response.groups.pop().context("the response lists no group")?;
-    if group_state != "Dead" {
-        error_code.into_result().with_context(|| format!("group {id}"))?;
+    let group = response.groups.pop().context("the response lists no group")?;
+    if group.group_state != "Dead" {
+        group.error_code.into_result().with_context(|| format!("group {id}"))?;
     } else if let Some(share_group) = find_share_group(client, id)? {
-        let members = share_group.members.into_iter().map(|it| [it.member_id, it.client_id, it.client_host]);
-        return Ok(Group { is_share_group: true, state: share_group.group_state, members: members.collect() });
+        let members = share_group.members.into_iter().map(|it| [it.member_id, it.client_id, it.client_host]).collect();
+        return Ok(Group { is_share_group: true, state: share_group.group_state, members, topics: BTreeSet::new() });
     }
-    let members = members.into_iter().map(|it| [it.member_id, it.client_id, it.client_host]);
-    Ok(Group { is_share_group: false, state: group_state, members: members.collect() })
+    let ConsumerGroupDescription { state, members, .. } = ConsumerGroupDescription::new(group);
+    let topics = members.iter().flat_map(|member| &member.assignment).map(|(topic, _)| topic.clone()).collect();
+    let members = members.into_iter().map(|it| [it.id, it.client_id, it.host]).collect();
+    Ok(Group { is_share_group: false, state, members, topics })
 }
 
 fn find_share_group(client: &mut Client, id: &str) -> anyhow::Result<Option<DescribedShareGroup>> {

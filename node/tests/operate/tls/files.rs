@@ -92,8 +92,8 @@ fn a_member_does_not_start_with_unusable_files_or_an_unprotected_port() {
     for (leaf, error) in [
         (member.ca.expired(), "expired"),
         (member.ca.client(), "--tls-peer-name"),
-        (member.ca.issue(&["triune-member"], 3000), "not valid for name \"127.0.0.1\""),
-        (Ca::new("theirs").member(), "UnknownIssuer"),
+        (member.ca.issue(&["triune-member"], 3000), "not valid for 127.0.0.1"),
+        (Ca::new("theirs").member(), "an issuer that is not trusted"),
     ] {
         member.install("member", &leaf);
         assert_contains(start(tls), error);

@@ -49,7 +49,11 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
         // The command has waited, and its stream or group may have been deleted meanwhile.
         for key in read.keys {
-            cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
+            if cx.db.revision() <= REVISION_WITH_UNBLOCKED {
+                cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
+            }
+            // Unlike `XREAD`, it fails at a value of another type.
+            cx.db.get::<Stream>(key)?;
         }
     }
     // `limit_repeats` rejects a request that repeats keys many times, because each repeat reads the stream again.
@@ -240,6 +244,8 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
 }
 
+/// Replies are stored in receipts, so the log entries of 0.5.0 keep the two errors of Redis 7.0.
+const REVISION_WITH_UNBLOCKED: u32 = 10;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
 const UNDELIVERED_WITHOUT_GROUP: Error =

@@ -1,5 +1,6 @@
 """Uses the web console in headless Chromium, as an operator would."""
 
+import json
 import os
 import re
 import shutil
@@ -17,6 +18,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from support import install
 from support.cluster import MEMBERS, TIMEOUT_SECONDS
+from support.redis_client import connect
 
 pytestmark = [pytest.mark.long, pytest.mark.timed]
 
@@ -223,7 +225,6 @@ def check_permissions(cluster, visit):
         assert cluster.page(0, path) is None, path
     anna, watcher = visit(1, "anna"), visit(2, "watcher")
     for path in (
-        "",
         "placement",
         "sources",
         "keys?prefix=private",
@@ -238,6 +239,7 @@ def check_permissions(cluster, visit):
         assert anna.first_cells() == expected
     anna.open("topic?name=orders", "order 299")
     anna.open("keys", "order/")
+    anna.open("", "Your roles allow these pages")
     anna.screenshot("few-permissions")
     watcher.open("", "Members")
     watcher.open("sources", "Backlog", "require the root role")
@@ -274,14 +276,18 @@ def check_faults(cluster, visit, leader):
     dark.sees(f"m{leader} is unreachable", re.compile(f"The leader is m[{survivor}{other}]"))
     dark.screenshot("killed-leader")
     doomed.sees("This member is not responding")
+    expect(doomed.page.locator("#content")).to_have_css("filter", "grayscale(1)")
+    others = {f"http://{cluster.addresses('admin')[member]}/" for member in (survivor, other)}
+    assert set(doomed.page.locator("#stale a").evaluate_all("links => links.map((it) => it.href)")) == others
     doomed.screenshot("stale")
 
     cluster.stop(f"m{other}")
     dark.sees("No leader", "No quorum", "Writes fail until")
     dark.screenshot("no-leader")
     dark.open("topic?name=orders", "order 299")
-    dark.open("keys?prefix=large", "large0", "976 KiB", "Next")
-    dark.open("cache?key=order:1", status=503)
+    dark.open("keys?prefix=large", "large0", "1,000,000 bytes", "Next", "may be stale")
+    dark.screenshot("keys-without-leader")
+    dark.open("cache?key=order:1", "no leader", status=503)
 
     cluster.stop(f"m{survivor}")
     cluster.start(survivor)
@@ -307,6 +313,104 @@ def test_pages(cluster, postgres, visit):
     root.page.close()
     check_permissions(cluster, visit)
     check_faults(cluster, visit, leader)
+
+
+def check_lag(cluster, root):
+    endpoint = f"--endpoints={cluster.addresses('etcd')[0]}"
+    run(cluster.binary, "topic", "create", "halves", "--partitions=2", endpoint)
+    for partition in 0, 1:
+        run(cluster.binary, "produce", "halves", f"--partition={partition}", endpoint, input="record\n" * 500)
+    run(cluster.binary, "consumer-group", "reset", "half", "halves", "--partition=0", "--to=latest", endpoint)
+    root.open("consumer-group?id=half", "never committed", re.compile(r"Lag\s*500"))
+    root.screenshot("never-committed")
+    root.page.get_by_role("link", name="never committed").click()
+    expect(root.page.locator("#records tbody tr").first).to_contain_text("record")
+    root.open("topics?filter=nothing", "No topic matches")
+    root.open("topics/", "halves")
+    root.open("nothing/here", "This page does not exist", status=404)
+
+
+def check_texts(cache, root):
+    texts = ["re\u0301sume\u0301", "नमस्ते", "❤️", "a\u00a0b", "App\\Models\\User", "שלום"]
+    cache.mset(
+        {text: text for text in texts} | {b"raw\xff\n": b"\0\x01\xffab", "json": json.dumps(texts, ensure_ascii=False)}
+    )
+    root.open("cache")
+    root.screenshot("texts")
+    shown = root.page.locator("#keys td:first-child").all_text_contents()
+    assert set(shown) == {*texts, "json", "raw\\xff\\x0a"}
+    for name in shown:
+        root.page.get_by_label("Exact key").fill(name)
+        root.enter()
+        assert root.page.locator("#content h2").text_content() == name
+        if name in texts:
+            assert root.page.locator("#content > code").text_content() == name
+    root.open("cache?key=json")
+    assert json.loads(root.page.locator("pre").text_content()) == texts
+    root.open("cache?key=raw%5Cxff%5Cx0a", "00000000  00 01 ff 61 62", "|...ab|")
+    root.screenshot("binary")
+
+    for number in range(1, 131):
+        cache.xadd("stream", {"n": number}, id=f"{number}-0")
+    root.open("cache?key=stream", "130-0")
+    root.page.get_by_role("link", name="Next").click()
+    assert root.first_cells() == [f"{number}-0" for number in range(30, 0, -1)]
+
+
+def check_large_values(cluster, cache, root):
+    large = (MARKUP + "é" * 75 + "\n") * 4900
+    cache.set("large", large)
+    cache.hset("fields", "large", large)
+    etcdctl(cluster, "put", "large", input=large)
+    record = json.dumps({"value": large})
+    run(cluster.binary, "produce", "large", "--json", f"--endpoints={cluster.addresses('etcd')[0]}", input=record)
+    for path in "cache?key=large", "cache?key=fields", "keys?key=large", "topic?name=large&partition=0":
+        root.open(path, f"of {len(large.encode()):,} bytes")
+        root.page.locator("details").evaluate_all("all => all.forEach((it) => (it.open = true))")
+        root.screenshot(f"large-{path.split('?')[0]}")
+        with root.page.expect_navigation() as navigation:
+            root.page.get_by_role("link", name="Open the whole value").click()
+        assert navigation.value.text() == large
+        root.sees(MARKUP)
+
+    document = [{"id": number, "name": "é" * 20} for number in range(950)]
+    cache.set("document", json.dumps(document, ensure_ascii=False))
+    root.open("cache?key=document")
+    assert json.loads(root.page.locator("pre").text_content()) == document
+    cache.set("blob", bytes(range(256)) * 100)
+    root.open("cache?key=blob")
+    with root.page.expect_download() as download:
+        root.page.get_by_role("link", name="Open the whole value").click()
+    assert download.value.path().read_bytes() == bytes(range(256)) * 100
+
+
+def check_limited_users(cluster, visit):
+    lines = ["user add root:secret", "user grant-role root root"]
+    for user, grant in ("reader", ".triune/mq/halves"), ("single", "large"):
+        lines += [f"user add {user}:secret", f"role add {user}", f"user grant-role {user} {user}"]
+        lines += [f"role grant-permission {user} read {grant}"]
+    for line in *lines, "auth enable":
+        etcdctl(cluster, *line.split())
+
+    for user, section, item in ("reader", "Topics", "halves"), ("single", "Keys", "large"):
+        tab = visit(0, user)
+        tab.open("", "Your roles allow these pages")
+        tab.screenshot(f"first-page-of-{user}")
+        assert tab.page.locator("nav a").all_inner_texts() == [section]
+        tab.page.locator("#content").get_by_role("link", name=section).click()
+        with tab.page.expect_navigation() as navigation:
+            tab.page.get_by_role("link", name=item).click()
+        assert navigation.value.status == 200
+        tab.sees("record" if user == "reader" else "é" * 75)
+
+
+def test_data_is_shown_as_it_is(cluster, visit):
+    cluster.start_all()
+    root, cache = visit(0, "root"), connect(f"redis://{cluster.addresses('redis')[0]}")
+    check_lag(cluster, root)
+    check_texts(cache, root)
+    check_large_values(cluster, cache, root)
+    check_limited_users(cluster, visit)
 
 
 def test_long_names_fit(cluster, visit):

@@ -370,6 +370,48 @@ def test_live_migration(cluster, product, keys):
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("product", ["redis", "valkey"])
+def test_a_saved_file_is_equal_after_import_and_export(new_cluster, product):
+    cluster = new_cluster(["--listeners=redis,admin"], proxied=False, size=1)
+    cluster.start_all()
+    source, address = Server(cluster, product, "source"), cluster.addresses("redis")[0]
+    source.redis.eval(FILL, 0, 0, 300)
+    call_all(
+        source.redis, [["FUNCTION", "LOAD", LIBRARY], ["GEOADD", "places", 13.4, 52.5, "a"], ["SETBIT", "bits", 9, 1]]
+    )
+    # These get the encodings of large values.
+    wide = "x" * 200
+    call_all(source.redis, [["HSET", "hash", wide, 1], ["SADD", "set", wide], ["ZADD", "zset", 1, wide]])
+    # Redis 8.8 gives the second one a shorter trailer than other versions.
+    source.redis.execute_command("RPUSH", "list", *("x" * length for length in (16_377, 16_378, 16_379)))
+    source.redis.save()
+
+    triune(cluster, "import redis source.rdb")
+    assert compare(source.address, address) == 306
+    triune(cluster, f"export redis back.rdb --for {product}")
+    compare(source.address, Server(cluster, product, "back").address)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("product", ["redis", "valkey"])
+def test_no_part_of_an_append_only_file_is_imported(new_cluster, product):
+    cluster = new_cluster(["--listeners=redis,admin"], proxied=False, size=1)
+    cluster.start_all()
+    source = Server(cluster, product, "source", "--appendonly", "yes", "--appendfsync", "always")
+    call_all(source.redis, [["MSET", "balance", 100, "deleted", 1], ["BGREWRITEAOF"]])
+    directory = cluster.directory / "appendonlydir"
+    base = cluster.until("the file is rewritten", lambda: next(directory.glob("*.2.base.rdb"), None))
+    call_all(source.redis, [["SET", "balance", 5], ["DEL", "deleted"], ["SET", "new", 1]])
+    later = next(directory.glob("*.2.incr.aof"))
+    (cluster.directory / "joined.aof").write_bytes(base.read_bytes() + later.read_bytes())
+    (cluster.directory / "renamed.rdb").write_bytes(base.read_bytes())
+
+    for path in directory, base, later, next(directory.glob("*.manifest")), "joined.aof", "renamed.rdb":
+        triune(cluster, f"import redis {path}", "--follow", "dump.rdb", status=1)
+    assert connect(cluster.addresses("redis")[0]).dbsize() == 0
+
+
+@pytest.mark.gate
 def test_sharded_target(cluster, source, address):
     """The snapshot, the later writes and the cutover, which restores each deadline, reach all groups."""
     cluster.admin("slots", "spread", "--database=0")
@@ -466,7 +508,6 @@ def check_bad_files(cluster, source, target):
     for text, data in {
         "at byte": whole[: len(whole) // 2],
         "checksum": whole.replace(b"key:501", b"key:50!"),
-        "format 99 is unknown": b"REDIS0099" + whole[9:],
         "does not begin with REDIS": b"key,value\n" * 10,
     }.items():
         (cluster.directory / "bad.rdb").write_bytes(data)

@@ -1,0 +1,169 @@
+"""A certificate or a URL that other programs accept works, or gets one sentence with the cause and the remedy."""
+
+import os
+import re
+import shutil
+import ssl
+import subprocess
+from base64 import b64encode
+from http.client import HTTPSConnection
+
+import pytest
+
+from defaults.helpers import issue_certificates, port_flags, triune
+from inputs.helpers import SAVED, command, get
+from support import HOST
+from support.oidc import Issuer
+from support.postgres import USER, migration
+from support.processes import output
+
+pytestmark = pytest.mark.gate
+
+RAW_ERROR = re.compile(r"OtherError|Unsupported[A-Z]|CaUsedAs|UnknownIssuer|invalid peer certificate")
+NEW_KEY = ["-newkey", "rsa:2048", "-nodes"]
+
+
+def issue(directory, name, *flags, subject="root", key=NEW_KEY):
+    """Signs NAME.pem with the CA of `issue_certificates`. Without extensions, it has X.509 version 1."""
+    request = output("openssl", "req", *key, "-subj", f"/CN={subject}", "-keyout", f"{name}.key", cwd=directory)
+    signer = ["-CA", "ca.pem", "-CAkey", "ca-key.pem", "-days", 90, *flags]
+    output("openssl", "x509", "-req", *signer, "-out", f"{name}.pem", input=request, cwd=directory)
+
+
+def assert_version_1(path):
+    assert "Version: 1 " in output("openssl", "x509", "-in", path, "-noout", "-text")
+
+
+def states(cluster):
+    rows = [line.split() for line in cluster.admin("source", "list").splitlines()]
+    return {row[0]: row[1] for row in rows if len(row) > 1}
+
+
+@pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
+def test_postgres_with_a_certificate_of_version_1(new_cluster, new_postgres, tmp_path, version):
+    issue_certificates(tmp_path)
+    issue(tmp_path, "server", subject=HOST)
+    assert_version_1(tmp_path / "server.pem")
+    postgres = new_postgres(f"ssl_max_protocol_version = '{version}'")
+    data = postgres.directory / str(postgres.ports[0])
+    for source, target in ("server.pem", "server.crt"), ("server.key", "server.key"):
+        shutil.chown(shutil.copy(tmp_path / source, data / target), USER or os.getuid())
+    postgres.sql("SET password_encryption = 'scram-sha-256'; ALTER ROLE postgres PASSWORD 'secret'")
+
+    (tmp_path / "pgpass").write_bytes(SAVED["UTF-16"]("*:*:*:postgres:secret\n"))
+    queries = {
+        "default": "",
+        "require": "sslmode=require&channel_binding=require",
+        "jdbc": "ssl=true&gssencmode=disable&client_encoding=UTF8&connect_timeout=0",
+        "allow": f"sslmode=allow&target_session_attrs=any&sslcompression=0&hostaddr={HOST}",
+        "verified": f"sslmode=verify-ca&sslrootcert={tmp_path}/ca.pem",
+    }
+    cluster = new_cluster(proxied=False, size=1)
+    for name, query in queries.items():
+        postgres.run("psql", postgres.url, "-c", f'CREATE DATABASE "{name}"')
+        url = f"postgres://postgres@{HOST}:{postgres.ports[0]}/{name}?passfile={tmp_path}/pgpass"
+        postgres.run("psql", url, "--single-transaction", "--file=-", input=migration())
+        cluster.flags.append(f"--source={name}={url}&{query}".rstrip("&"))
+    (data / "pg_hba.conf").write_text("hostssl all all all scram-sha-256\n")
+    with open(data / "postgresql.conf", "a") as settings:
+        print("ssl = on", file=settings)
+    postgres.crash()
+
+    cluster.start_all()
+    running = set(queries) - {"verified"}
+    cluster.until("the sources run", lambda: all(states(cluster).get(name) == "running" for name in running))
+    cluster.until("the check fails", lambda: "X.509 version 1" in cluster.admin("source", "list"))
+    assert states(cluster)["verified"] == "waiting"
+    assert not RAW_ERROR.search(cluster.log("m0"))
+
+
+@pytest.mark.parametrize("option", ["gssencmode=require", "sslcrl=crl.pem", "sslcert=me.pem", "require_auth=md5"])
+def test_an_option_that_cannot_be_honoured_is_named(cluster, tmp_path, option):
+    result = triune(cluster, "start", f"--source=shop=postgres://{HOST}:1/shop?{option}", cwd=tmp_path)
+    assert f"{option.split('=')[0]} is not supported; leave it out" in result.stderr
+
+
+def test_a_certificate_that_only_openssl_accepts(new_cluster, tmp_path):
+    flags = issue_certificates(tmp_path)
+    issue(tmp_path, "old")
+    assert_version_1(tmp_path / "old.pem")
+    (tmp_path / "is-ca").write_text(f"basicConstraints=CA:TRUE\nsubjectAltName=IP:{HOST},DNS:triune-member")
+    (tmp_path / "leaf").write_text(f"subjectAltName=IP:{HOST},DNS:triune-member")
+    issue(tmp_path, "marked", "-extfile", "is-ca")
+    issue(tmp_path, "sha1", "-extfile", "leaf", "-sha1")
+    issue(tmp_path, "short", "-extfile", "leaf", key=["-newkey", "rsa:1024", "-nodes"])
+
+    cluster = new_cluster([*flags, "--tls-client-auth=true"], proxied=False, size=1)
+    for name, remedy in {"old": "-extfile", "marked": "CA:FALSE", "sha1": "SHA-256", "short": "2048 bits"}.items():
+        own = [flags[0], f"--tls-cert={name}.pem", f"--tls-key={name}.key"]
+        error = triune(cluster, "start", *own, *port_flags(cluster), cwd=tmp_path, timeout=20).stderr
+        assert remedy in error
+        assert not RAW_ERROR.search(error), error
+
+    cluster.start(0)
+
+    def status(cert, key):
+        return command(cluster, f"status --cacert=ca.pem --cert={cert} --key={key}", cwd=tmp_path)
+
+    cluster.until("the member serves", lambda: status("cert.pem", "key.pem").returncode == 0)
+    assert "X.509 version 1" in status("old.pem", "old.key").stderr
+    redis_cli = ["redis-cli", "-p", str(cluster.ports[0]["redis"]), "--tls", "--cacert", "ca.pem"]
+    assert subprocess.run([*redis_cli, "--cert", "old.pem", "--key", "old.key", "ping"], cwd=tmp_path).returncode == 1
+    cluster.until("the member logs the cause", lambda: "X.509 version 1" in cluster.log("m0"))
+    assert not RAW_ERROR.search(cluster.log("m0"))
+
+
+def test_the_console_takes_a_certificate(new_cluster, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    flags = [*issue_certificates(tmp_path), "--tls-client-auth=optional", f"--root-password-file={tmp_path}/password"]
+    cluster = new_cluster(flags, proxied=False, size=1)
+    cluster.start(0)
+    add = "user add anna --prefix=order --no-password --cacert=ca.pem --cert=cert.pem --key=key.pem"
+    cluster.until("anna is added", lambda: command(cluster, add, cwd=tmp_path).returncode == 0)
+    (tmp_path / "client").write_text("extendedKeyUsage=clientAuth")
+
+    def page(user, path):
+        context = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+        if user:
+            issue(tmp_path, user, "-extfile", "client", subject=user)
+            context.load_cert_chain(tmp_path / f"{user}.pem", tmp_path / f"{user}.key")
+        connection = HTTPSConnection(HOST, cluster.ports[0]["admin"], context=context)
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+    assert "Fault tolerance" in page("root", "/")[1]
+    assert "Your roles allow these pages" in page("anna", "/")[1]
+    assert [page(user, "/keys?prefix=private")[0] for user in ("root", "anna", "stranger", None)] == [
+        200,
+        403,
+        401,
+        401,
+    ]
+
+
+def test_the_console_takes_a_token_and_tells_a_wrong_password_from_none(new_cluster, tmp_path):
+    cluster = new_cluster(proxied=False, size=1)
+    issuer = Issuer(cluster)
+    (tmp_path / "password").write_text("secret")
+    cluster.flags += [f"--oidc-issuer={issuer.url}", "--oidc-audience=triune", "--oidc-roles-claim=groups"]
+    cluster.flags += ["--oidc-role-prefix=triune-", f"--root-password-file={tmp_path}/password"]
+    cluster.start_all()
+    assert command(cluster, "role add shop --prefix=order --user=root --password=secret").returncode == 0
+
+    def page(path, group, **claims):
+        return get(cluster, path, Authorization=f"Bearer {issuer.token('ada', groups=[group], **claims)}")
+
+    assert "Fault tolerance" in page("/", "triune-monitor")[1]
+    assert "Your roles allow these pages" in page("/", "triune-shop")[1]
+    assert [page(path, "triune-shop")[0] for path in ("/keys?prefix=order", "/cache?key=order", "/slow")] == [
+        200,
+        200,
+        403,
+    ]
+    assert page("/", "triune-monitor", exp=1)[0] == 401
+
+    for login in b"root:other", b"nobody:secret":
+        wrong = get(cluster, "/", Authorization=f"Basic {b64encode(login).decode()}")
+        assert wrong == (401, "the user name or the password is wrong\n")
+    assert "wrong" not in get(cluster, "/")[1]

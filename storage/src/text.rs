@@ -14,23 +14,22 @@ pub fn decode(input: impl Read) -> impl Read {
     DecodeReaderBytesBuilder::new().strip_bom(true).utf8_passthru(true).build(input)
 }
 
-/// Reads a file through [`decode`]. Use it for a format that is ASCII except for its comments, such as PEM.
+/// Reads a file in which white space at the end of a line means nothing, such as PEM, and removes that. Its comments
+/// may have any encoding.
 ///
 /// # Errors
 /// If the file cannot be read.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    decode(File::open(path)?).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    Ok(Vec::from_iter(decoded(path)?.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end)).join(&b'\n'))
 }
 
-/// Like [`read`], for a file in which every character counts.
+/// Reads a file in which every character counts.
 ///
 /// # Errors
-/// Also if the file has another encoding.
+/// If the file cannot be read, or has another encoding.
 pub fn read_to_string(path: &Path) -> io::Result<String> {
     // UTF-16 without the mark is often valid UTF-8, with a zero byte beside each character.
-    let text = String::from_utf8(read(path)?).ok().filter(|text| !text.contains('\0'));
+    let text = String::from_utf8(decoded(path)?).ok().filter(|text| !text.contains('\0'));
     text.ok_or_else(|| invalid("the file is not text in UTF-8; save it in that encoding"))
 }
 
@@ -45,6 +44,12 @@ pub fn read_secret(path: &Path) -> io::Result<String> {
         [] => Err(invalid("the file is empty")),
         _ => Err(invalid("the file must have one line, and has several")),
     }
+}
+
+fn decoded(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    decode(File::open(path)?).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn invalid(message: &str) -> io::Error {

@@ -11,7 +11,7 @@ from http.client import HTTPSConnection
 import pytest
 
 from defaults.helpers import issue_certificates, port_flags, triune
-from inputs.helpers import SAVED, command, get
+from inputs.helpers import SAVED, command, get, succeed
 from support import HOST
 from support.oidc import Issuer
 from support.postgres import USER, migration
@@ -20,12 +20,14 @@ from support.processes import output
 pytestmark = pytest.mark.gate
 
 RAW_ERROR = re.compile(r"OtherError|Unsupported[A-Z]|CaUsedAs|UnknownIssuer|invalid peer certificate")
-NEW_KEY = ["-newkey", "rsa:2048", "-nodes"]
+EC_KEY = ["ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
 
 
-def issue(directory, name, *flags, subject="root", key=NEW_KEY):
+def issue(directory, name, *flags, subject="root", key=EC_KEY):
     """Signs NAME.pem with the CA of `issue_certificates`. Without extensions, it has X.509 version 1."""
-    request = output("openssl", "req", *key, "-subj", f"/CN={subject}", "-keyout", f"{name}.key", cwd=directory)
+    request = output(
+        "openssl", "req", "-newkey", *key, "-nodes", "-subj", f"/CN={subject}", "-keyout", f"{name}.key", cwd=directory
+    )
     signer = ["-CA", "ca.pem", "-CAkey", "ca-key.pem", "-days", 90, *flags]
     output("openssl", "x509", "-req", *signer, "-out", f"{name}.pem", input=request, cwd=directory)
 
@@ -35,14 +37,13 @@ def assert_version_1(path):
 
 
 def states(cluster):
-    rows = [line.split() for line in cluster.admin("source", "list").splitlines()]
-    return {row[0]: row[1] for row in rows if len(row) > 1}
+    return dict(re.findall(r"^(\w+)  +(\w+)", cluster.admin("source", "list"), re.MULTILINE))
 
 
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
 def test_postgres_with_a_certificate_of_version_1(new_cluster, new_postgres, tmp_path, version):
     issue_certificates(tmp_path)
-    issue(tmp_path, "server", subject=HOST)
+    issue(tmp_path, "server", subject=HOST, key=["rsa:2048"])
     assert_version_1(tmp_path / "server.pem")
     postgres = new_postgres(f"ssl_max_protocol_version = '{version}'")
     data = postgres.directory / str(postgres.ports[0])
@@ -91,7 +92,7 @@ def test_a_certificate_that_only_openssl_accepts(new_cluster, tmp_path):
     (tmp_path / "leaf").write_text(f"subjectAltName=IP:{HOST},DNS:triune-member")
     issue(tmp_path, "marked", "-extfile", "is-ca")
     issue(tmp_path, "sha1", "-extfile", "leaf", "-sha1")
-    issue(tmp_path, "short", "-extfile", "leaf", key=["-newkey", "rsa:1024", "-nodes"])
+    issue(tmp_path, "short", "-extfile", "leaf", key=["rsa:1024"])
 
     cluster = new_cluster([*flags, "--tls-client-auth=true"], proxied=False, size=1)
     for name, remedy in {"old": "-extfile", "marked": "CA:FALSE", "sha1": "SHA-256", "short": "2048 bits"}.items():
@@ -134,12 +135,8 @@ def test_the_console_takes_a_certificate(new_cluster, tmp_path):
 
     assert "Fault tolerance" in page("root", "/")[1]
     assert "Your roles allow these pages" in page("anna", "/")[1]
-    assert [page(user, "/keys?prefix=private")[0] for user in ("root", "anna", "stranger", None)] == [
-        200,
-        403,
-        401,
-        401,
-    ]
+    statuses = [page(user, "/keys?prefix=private")[0] for user in ("root", "anna", "stranger", None)]
+    assert statuses == [200, 403, 403, 401]
 
 
 def test_the_console_takes_a_token_and_tells_a_wrong_password_from_none(new_cluster, tmp_path):
@@ -149,7 +146,8 @@ def test_the_console_takes_a_token_and_tells_a_wrong_password_from_none(new_clus
     cluster.flags += [f"--oidc-issuer={issuer.url}", "--oidc-audience=triune", "--oidc-roles-claim=groups"]
     cluster.flags += ["--oidc-role-prefix=triune-", f"--root-password-file={tmp_path}/password"]
     cluster.start_all()
-    assert command(cluster, "role add shop --prefix=order --user=root --password=secret").returncode == 0
+    for role in "monitor", "shop --prefix=order":
+        succeed(cluster, f"role add {role} --user=root:secret")
 
     def page(path, group, **claims):
         return get(cluster, path, Authorization=f"Bearer {issuer.token('ada', groups=[group], **claims)}")

@@ -111,5 +111,5 @@ def test_values_as_people_type_them(new_cluster, tmp_path):
     assert cluster.metric(0, "etcd_server_quota_backend_bytes") == 8 << 30
     assert command(cluster, "produce new", input="a\n").returncode == 1
     succeed(cluster, "topic create t")
-    assert str(30 * 86_400_000) in succeed(cluster, "topic describe t")
+    assert str(30 * 86_400_000) in succeed(cluster, "topic settings t")
     assert "1000s or in 1024s" in triune(cluster, "start", "--etcd-quota=8GB", cwd=tmp_path).stderr

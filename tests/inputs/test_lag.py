@@ -5,7 +5,7 @@ import re
 import time
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from inputs.helpers import command, get, succeed
@@ -100,7 +100,11 @@ def test_the_age_is_that_of_the_oldest_unread_record(member):
 def test_delete_a_group(member):
     commit(member, 0)
     succeed(member, "consumer-group alter jobs --set=share.auto.offset.reset=earliest")
-    succeed(member, "consumer-group reset jobs t --to=earliest --share")
+    fill(member, 0, 1)
+    worker = ShareConsumer(servers(member) | {"group.id": "jobs"})
+    worker.subscribe(["t"])
+    member.until("the job arrives", lambda: list(worker.poll(1)))
+    worker.close()
     result = command(member, "consumer-group delete g missing jobs")
     assert result.stdout == "deleted group g\ndeleted group jobs\n"
     assert (result.returncode, result.stderr) == (1, "triune: the group missing does not exist\n")

@@ -87,7 +87,7 @@ def test_backup_of_0_4_with_jobs_delays_and_a_source(database_url):
         cluster.flags.append(f"--source=shop={database_url}")
         cluster.start_all()
 
-        once = ["MULTI", "TXN.ONCE order-17", "SET order:17 twice", "EXEC"]
+        once = ["MULTI", "TXN.ONCE order-17 60", "SET order:17 twice", "EXEC"]
         assert "COMMITTED" in redis(cluster, once)
         assert redis(cluster, ["KV.GET order/17"]).count('"paid"') == 1
         replies = redis(cluster, ["AUTH anna secret", "GET order:17", "GET other"]).splitlines()

@@ -10,8 +10,7 @@ use triune_kv::internal::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, RequestError};
 use triune_member::users::Permission;
 
-use super::request::{Failure, Page, PageRequest, ROWS_MAX, link, text_field};
-use super::whole;
+use super::request::{Failure, Page, PageRequest, ROWS_MAX, link, text_field, value_link};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{self, optional, table};
@@ -37,14 +36,6 @@ pub(super) async fn keys(request: PageRequest) -> Response {
 pub(super) async fn value(request: &PageRequest) -> Result<Option<Bytes>, Failure> {
     let found = read(request, request.bytes("key"), Vec::new()).await?.ok_or_else(denial)?;
     Ok(found.pairs.into_iter().next().map(|pair| pair.value))
-}
-
-/// Lists the user's permissions to read keys. Those under `.triune/` are permissions in the other stores.
-pub(super) fn readable_ranges(request: &PageRequest) -> Vec<Permission> {
-    let accounts = request.site.logins.accounts();
-    let names = request.visitor.account.iter().flat_map(|account| &account.user.roles);
-    let permissions = names.filter_map(|name| accounts.role(name)).flat_map(|role| &role.permissions);
-    permissions.filter(|it| it.kind != Permission::WRITE && !it.key.starts_with(b".triune/")).cloned().collect()
 }
 
 async fn content(request: &PageRequest) -> Result<Markup, Failure> {
@@ -89,7 +80,7 @@ async fn read(request: &PageRequest, start: &[u8], end: Vec<u8>) -> Result<Optio
 fn pairs_table(pairs: &[KeyValue]) -> Markup {
     let details = if pairs.len() == 1 { Details::Expanded } else { Details::Collapsed };
     let row = |pair: &KeyValue| {
-        let url = || whole::url("keys", pair.value.len() as u64, [("key", &pair.key[..])]);
+        let url = || value_link("keys", pair.value.len() as u64, [("key", &pair.key[..])]);
         [
             markup::key(&pair.key),
             Value::of(&pair.value).render(details, url),
@@ -118,7 +109,7 @@ fn choices(request: &PageRequest) -> Markup {
         };
         html! { li { a href=(url) { (text) } } }
     };
-    let ranges = readable_ranges(request);
+    let ranges = request.viewer().readable_ranges();
     html! {
         p { @if ranges.is_empty() { "Your roles do not allow reading any keys." } @else { "Your roles allow reading these keys." } }
         ul { @for range in &ranges { (choice(range)) } }

@@ -109,7 +109,7 @@ pub async fn not_found(uri: Uri) -> Response {
 
 async fn overview(request: PageRequest) -> Response {
     if !request.visitor.may_monitor() {
-        return request.respond(Page::still("cluster", "Your data"), Ok(sections::index(&request)));
+        return request.respond(Page::still("cluster", "Your data"), Ok(request.viewer().index()));
     }
     let content = async {
         let cluster = request.site.status_poll.recent().await;

@@ -10,8 +10,7 @@ use triune_mq::internal::QueueError;
 use triune_mq::internal::api::{InspectError, Inspector, PageAt};
 use triune_mq::internal::consumer_group::LagReport;
 
-use super::request::{Failure, PageRequest, link};
-use super::whole;
+use super::request::{Failure, PageRequest, link, value_link};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};
 use crate::text::utc;
@@ -81,7 +80,7 @@ pub(super) fn records_table(topic: &str, records: &[(i32, RawRecord)], details: 
         let url = |bytes: &[u8]| {
             let [partition, offset] = [partition.to_string(), record.offset.to_string()];
             let place = [("name", topic), ("partition", &partition), ("offset", &offset)];
-            whole::url("topics", bytes.len() as u64, place.map(|(name, text)| (name, text.as_bytes())))
+            value_link("topics", bytes.len() as u64, place.map(|(name, text)| (name, text.as_bytes())))
         };
         [
             partition.render(),

@@ -16,7 +16,7 @@ use triune_listener::http::{self, Visitor};
 use triune_member::{MemberClient, Reader};
 
 use super::Site;
-use super::sections::{self, Section};
+use super::sections::{Section, Viewer};
 use crate::markup::{prose, short_name};
 use crate::text::count;
 
@@ -137,7 +137,11 @@ impl PageRequest {
 
     /// Also true while authentication is off.
     pub(super) fn is_root(&self) -> bool {
-        self.visitor.account.as_ref().is_none_or(|account| account.is_root())
+        self.viewer().is_root()
+    }
+
+    pub(super) fn viewer(&self) -> Viewer<'_> {
+        Viewer { visitor: &self.visitor, logins: &self.site.logins }
     }
 
     /// Pages that name the keys and users of all clients need this, as the admin API does.
@@ -173,7 +177,7 @@ impl PageRequest {
     fn frame(&self, Page { tab, title, is_live, script, fields }: Page, content: &Markup) -> Markup {
         let cluster_name = self.site.status_poll.recorder.cluster_name.lock().clone();
         let has_data_groups = self.member_client().topology().borrow().placement.has_data_groups();
-        let tabs = sections::permitted(self).filter(|it| has_data_groups || it.href == tab || it.href != "placement");
+        let tabs = self.viewer().sections().filter(|it| has_data_groups || it.href == tab || it.href != "placement");
         let may_be_stale = LOCAL_SECTIONS.contains(&tab) && !self.has_leader();
         html! {
             (DOCTYPE)
@@ -250,6 +254,11 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
     let encode = |bytes: &[u8]| percent_encode(escape(bytes).as_bytes(), NON_ALPHANUMERIC).to_string();
     let pairs = parameters.into_iter().map(|(name, value)| format!("{}={}", encode(name.as_bytes()), encode(value)));
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
+}
+
+/// Returns the URL of a whole value that has this size. `place` is what the page of `store` needs to find it.
+pub(super) fn value_link<'a>(store: &str, bytes: u64, place: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
+    format!("{}&store={store}&bytes={bytes}", link("value", place))
 }
 
 /// Renders a form field that retains its submitted value.

@@ -6,15 +6,10 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use triune_listener::http::ReservedBody;
 
-use super::request::{Failure, Page, PageRequest, link};
+use super::request::{Failure, Page, PageRequest};
 use super::{PAGE_MEMORY_BYTES, cache, keys, queue};
 use crate::blocking::blocking;
 use crate::value::Value;
-
-/// Returns the URL of a value that has this size. `place` is what the page of `store` needs to find it.
-pub(super) fn url<'a>(store: &'static str, bytes: u64, place: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
-    format!("{}&store={store}&bytes={bytes}", link("value", place))
-}
 
 pub(super) async fn whole(request: PageRequest) -> Response {
     match respond(&request).await {

@@ -145,7 +145,7 @@ mod tests {
         let mut totals = Totals::new();
         totals.add(&Record { count: 16, outcome_count: 3, outcome: Outcome::Denied, ..record_of("(a\"\n") });
         let page = page_of(totals);
-        assert!(page.contains(r#"user="\\(a\"\\n",outcome="ok"} 13"#), "{page}");
-        assert!(page.contains(r#"user="\\(a\"\\n",outcome="denied"} 3"#), "{page}");
+        assert!(page.contains(r#"user="\\(a\"\\x0a",outcome="ok"} 13"#), "{page}");
+        assert!(page.contains(r#"user="\\(a\"\\x0a",outcome="denied"} 3"#), "{page}");
     }
 }

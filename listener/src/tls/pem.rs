@@ -12,7 +12,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig};
-use triune_storage::text;
+use triune_member::storage::text;
 
 use super::error::TlsError;
 use super::subject::{Validity, validity};

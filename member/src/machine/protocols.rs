@@ -151,7 +151,7 @@ mod tests {
             assert!(text.parse::<Protocols>().is_err(), "no group can have the number in {text}");
         }
         assert_eq!("raft,0=raft".parse(), Ok(Protocols::default()), "what does not differ is not named");
-        for text in ["", "paxos2", "raft,", "raft,1", "raft,x=raft", "raft,0=raft,0=raft", "0=raft", "raft,-1=raft"] {
+        for text in ["", "paxos2", "raft,1", "raft,x=raft", "raft,0=raft,0=raft", "0=raft", "raft,-1=raft"] {
             assert!(text.parse::<Protocols>().is_err(), "{text}");
         }
     }

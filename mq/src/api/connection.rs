@@ -205,7 +205,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             // Each pipeline has a record of its own.
             Ok((header, request @ Request::Produce(_))) => self.handle_decoded(header, request).await,
             Ok((header, request)) => {
-                let caller = recording::caller(&self.session, &header);
+                let caller = self.session.caller(&header);
                 let mut open = recording::open(&self.kafka.recorder, header.key, caller, bytes);
                 let outcome = recording::serve(&mut open, pin!(self.handle_decoded(header, request))).await;
                 open.record.bytes += self.output.writer.output_bytes() as u64;
@@ -411,7 +411,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let permissions = authorize(&mut self.session, ApiKey::Produce);
         let permissions = permissions.inspect_err(|_| record_rejection(self.kafka, &self.session, &header))?;
         let mut throttle_time_ms = self.charge_produce(bucket, &request);
-        let caller = recording::caller(&self.session, &header);
+        let caller = self.session.caller(&header);
         let mut requests = vec![(header, request)];
         // The pipeline ends with the request that exceeds the quota, because the later ones must wait for their turn.
         while throttle_time_ms == 0 && requests.len() < PIPELINE_REQUESTS_MAX {
@@ -591,7 +591,7 @@ const fn needs_login(api: ApiKey) -> bool {
 
 /// Records a request that is rejected before it has a record of its own.
 fn record_rejection(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHeader) {
-    let mut request = kafka.recorder.open(header.key.name(), recording::caller(session, header));
+    let mut request = kafka.recorder.open(header.key.name(), session.caller(header));
     request.record.outcome = Outcome::Denied;
 }
 

@@ -11,10 +11,9 @@ use triune_listener::requests::{Caller, Load, Name, OpenRequest, Outcome, Record
 
 use super::auditing::Change;
 use super::frames::Closed;
-use super::session::Session;
 use crate::Compression;
 use crate::batch::BatchView;
-use crate::wire::{ApiKey, ErrorCode, ProduceRequest, RequestHeader};
+use crate::wire::{ApiKey, ErrorCode, ProduceRequest};
 
 /// What a handler has reported about its request.
 #[derive(Default)]
@@ -30,11 +29,6 @@ struct Annotations {
 
 tokio::task_local! {
     static ANNOTATIONS: RefCell<Annotations>;
-}
-
-/// Describes the sender of a request.
-pub(super) fn caller(session: &Session<'_>, header: &RequestHeader) -> Caller {
-    Caller { user: Name::new(&session.principal.name), addr: session.remote, name: Name::new(&header.client_id) }
 }
 
 /// Begins the record of a request that has this size.

@@ -19,6 +19,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use tokio::sync::watch;
 use triune_listener::login::{Logins, Mechanism, has_expired, random, time_left};
+use triune_listener::requests::{Caller, Name};
 use triune_listener::{Client, User};
 use triune_member::api::AuthError;
 use triune_member::users::{Accounts, Principal, SUBJECT_PREFIX};
@@ -27,7 +28,7 @@ use super::auditing::OffsetResets;
 use super::errors::Rejection;
 use super::permissions::Permissions;
 use super::sasl::{self, ClientFirst, Exchange};
-use crate::wire::{ErrorCode, SaslHandshakeResponse};
+use crate::wire::{ErrorCode, RequestHeader, SaslHandshakeResponse};
 
 /// What the port knows about the client of one connection.
 pub(super) struct Session<'a> {
@@ -100,6 +101,11 @@ impl<'a> Session<'a> {
             step: Step::Start,
             handshake_version: 0,
         }
+    }
+
+    /// Describes the sender of a request.
+    pub(super) fn caller(&self, header: &RequestHeader) -> Caller {
+        Caller { user: Name::new(&self.principal.name), addr: self.remote, name: Name::new(&header.client_id) }
     }
 
     /// Returns the client's current permissions, or `None` unless it has a valid login or needs none.

@@ -61,7 +61,7 @@ fn the_defaults_of_the_stores_follow_from_the_memory_budget() {
     assert_eq!(stats(&[("node.memory_budget", "2GiB")]), [256 << 20, 256 << 20, 50_000]);
     assert_eq!(stats(&[("node.memory_budget", "2GiB"), ("etcd.quota", "8GiB")]), [8 << 30, 256 << 20, 50_000]);
     rejected(&[("node.memory_budget", "2MiB")], "node.memory_budget", "at least 256MiB");
-    rejected(&[("node.memory_budget", "4G")], "node.memory_budget", "no unit but KiB, MiB or GiB");
+    rejected(&[("node.memory_budget", "4G")], "node.memory_budget", "1000s or in 1024s");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn invalid_settings_are_rejected_with_advice() {
     rejected(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
     rejected(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
     rejected(&[("consensus.protocol", "raft,3000=zab")], "raft,3000=zab", "from 2000 to 2255");
-    rejected(&[("node.insecure", "yes")], "node.insecure", "true or false");
+    rejected(&[("node.insecure", "maybe")], "node.insecure", "true or false");
     rejected(&[("node.join", "127.0.0.1:2380")], "127.0.0.1:2380", "running members");
     rejected(&[("node.listen_host", "0.0.0.0")], "wildcard", "--advertise-host");
     rejected(&[("node.listen_host", "db1:2380")], "node.listen_host", "without a port");

@@ -28,7 +28,8 @@ fn each_alert_has_a_problem_a_rule_a_test_and_a_runbook() {
     let problems = ["console/src/problems.rs", "console/src/backlogs.rs"].map(read).concat();
     let tests = read("deploy/monitoring/alerts.test.yml");
     for alert in Alert::ALL {
-        assert!(problems.contains(&format!("Alert::{alert:?},")), "no problem has the alert {alert:?}");
+        let is_used = [",", ".name()"].iter().any(|end| problems.contains(&format!("Alert::{alert:?}{end}")));
+        assert!(is_used, "no problem has the alert {alert:?}");
         assert!(tests.contains(&format!("alertname=\"{}\"", alert.name())), "no test fires {alert:?}");
     }
 }

@@ -10,8 +10,8 @@ use super::connection::{Connection, REPLY_BYTES_MAX};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, stats, table};
-use crate::pages::request::{Failure, PageRequest, ROWS_MAX};
-use crate::pages::{PAGE_MEMORY_BYTES, whole};
+use crate::pages::PAGE_MEMORY_BYTES;
+use crate::pages::request::{Failure, PageRequest, ROWS_MAX, value_link};
 use crate::text::{count, duration, preview, size};
 use crate::value::{Details, Value};
 
@@ -193,7 +193,7 @@ impl Part {
         let [database, count, digest] = [self.database.into(), count, digest(value.start)].map(|it| it.to_string());
         let numbers = [("database", &database), ("count", &count), ("digest", &digest)];
         let place = [("key", self.name.as_slice()), ("from", from)];
-        whole::url("cache", value.bytes, place.into_iter().chain(numbers.map(|(name, text)| (name, text.as_bytes()))))
+        value_link("cache", value.bytes, place.into_iter().chain(numbers.map(|(name, text)| (name, text.as_bytes()))))
     }
 
     /// `length` is the number of bytes of a string.

@@ -90,7 +90,7 @@ impl Requester {
 
         let mut authorization = None;
         if let Some(file) = &settings.bearer_file {
-            let token = triune_storage::text::read_secret(file)
+            let token = triune_member::storage::text::read_secret(file)
                 .map_err(|error| IssuerError::TokenUnreadable(file.clone(), error))?;
             let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
             authorization = Some(value.map_err(|_| IssuerError::InvalidToken(file.clone()))?);

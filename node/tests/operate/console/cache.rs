@@ -75,7 +75,7 @@ fn a_user_sees_only_the_keys_that_it_may_read() {
     assert_eq!(column(&page_of(&cluster, "root", "/cache"), "Key"), ["cart:1", "secret"]);
     assert_eq!(column(&page_of(&cluster, "ben", "/cache?pattern="), "Key"), ["cart:1"]);
     assert_eq!(status(&page_of(&cluster, "anna", "/cache")), "200");
-    assert_eq!(status(&page_of(&cluster, "anna", "/cache?pattern=")), "403");
+    assert_eq!(status(&page_of(&cluster, "anna", "/cache?pattern=*")), "403");
     for user in ["anna", "ben"] {
         assert!(page_of(&cluster, user, "/cache?key=cart:1").contains("socks"));
         assert_eq!(status(&page_of(&cluster, user, "/cache?key=secret")), "403");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use triune_listener::http::Visitor;
 use triune_mq::internal::api::{Inspector, PageAt};
-use triune_mq::internal::consumer_group::LagReport;
+use triune_mq::internal::consumer_group::{LagReport, PartitionLag};
 
 use crate::alerts::Alert;
 use crate::report::{Problem, Restart};
@@ -71,8 +71,7 @@ impl Backlogs {
         let mut suspects = Vec::new();
         for group in report.groups.iter().filter(|group| group.is_share_group || group.members > 0) {
             let topics = group.topics.iter().filter(|topic| topic.lag > 0);
-            let partitions = topics.flat_map(|it| report.partitions(group, it).into_iter().map(|at| (&it.name, at)));
-            for (topic, at) in partitions.filter(|(_, at)| at.lag > 0) {
+            for (topic, at) in topics.flat_map(|it| watched(report.partitions(group, it)).map(|at| (&it.name, at))) {
                 let kind = match (at.held_after_ms, at.committed) {
                     (Some(retention_ms), _) => Kind::Holding { retention_ms },
                     _ if group.is_share_group => continue,
@@ -95,6 +94,14 @@ impl Backlogs {
             suspects.into_iter().map(|(_, suspect)| suspect).partition(|suspect| suspect.kind.is_holding());
         stuck.into_iter().take(SUSPECTS_MAX).chain(holding.into_iter().take(SUSPECTS_MAX)).collect()
     }
+}
+
+/// Picks the partitions with lag. Of those without a commit, one stands for all, so that they cost no memory.
+fn watched(partitions: Vec<PartitionLag>) -> impl Iterator<Item = PartitionLag> {
+    let (started, unstarted): (Vec<_>, Vec<_>) =
+        partitions.into_iter().filter(|at| at.lag > 0).partition(|at| at.committed.is_some());
+    // A lag of 1 is often only a marker.
+    started.into_iter().chain(unstarted.into_iter().min_by_key(|at| at.lag == 1))
 }
 
 impl Kind {
@@ -190,7 +197,7 @@ const PROBLEMS_MAX: usize = 20;
 
 #[cfg(test)]
 mod tests {
-    use triune_mq::internal::consumer_group::{ConsumerGroupLag, PartitionLag, TopicLag};
+    use triune_mq::internal::consumer_group::{ConsumerGroupLag, TopicLag};
 
     use super::*;
 
@@ -217,6 +224,13 @@ mod tests {
         let suspects = sample(&mut backlogs, group, 300);
         assert_eq!((suspects.len(), suspects[0].offset), (1, 5));
         assert!(suspects[0].problem("m1").text.contains("has never committed in partition 2 of orders"));
+    }
+
+    #[test]
+    fn one_partition_stands_for_all_without_a_commit() {
+        let at = |partition, committed, lag| PartitionLag { partition, committed, lag, ..Default::default() };
+        let all = vec![at(0, None, 0), at(1, None, 1), at(2, None, 9), at(3, None, 9), at(4, Some(0), 1)];
+        assert_eq!(Vec::from_iter(watched(all).map(|at| at.partition)), [4, 2]);
     }
 
     #[test]

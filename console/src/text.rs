@@ -86,7 +86,7 @@ pub(crate) fn preview(bytes: &[u8]) -> String {
 }
 
 /// Returns at most `bytes_max` bytes, and does not split a character.
-pub(crate) fn beginning(bytes: &[u8], bytes_max: usize) -> &[u8] {
+fn beginning(bytes: &[u8], bytes_max: usize) -> &[u8] {
     let is_inside_char = |at: &usize| bytes.get(*at).is_some_and(|byte| byte & 0xc0 == 0x80);
     let end = (bytes_max.saturating_sub(3)..=bytes_max).rev().find(|at| !is_inside_char(at)).unwrap_or(bytes_max);
     bytes.get(..end).unwrap_or(bytes)
@@ -95,13 +95,15 @@ pub(crate) fn beginning(bytes: &[u8], bytes_max: usize) -> &[u8] {
 /// Escapes the hidden characters of a text, such as those that reverse its direction. Line breaks and tabs stay.
 pub(crate) fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
-    for char in text.chars() {
-        if matches!(char, '\n' | '\r' | '\t') { shown.push(char) } else { push_visible(&mut shown, char) }
+    let mut chars = text.chars().peekable();
+    while let Some(char) = chars.next() {
+        let stays = matches!(char, '\n' | '\t') || (char == '\r' && chars.peek() == Some(&'\n'));
+        if stays { shown.push(char) } else { push_visible(&mut shown, char) }
     }
     shown
 }
 
-const PREVIEW_BYTES_MAX: usize = 1_024;
+pub(crate) const PREVIEW_BYTES_MAX: usize = 1_024;
 
 #[cfg(test)]
 mod tests {

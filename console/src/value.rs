@@ -3,10 +3,9 @@
 use std::fmt::Write as _;
 
 use maud::{Markup, html};
-use triune_listener::escapes::push_visible;
 
 use crate::json;
-use crate::text::{beginning, count, visible};
+use crate::text::{count, visible};
 
 /// A value, of which only the beginning may have been read.
 #[derive(Clone, Copy)]
@@ -64,17 +63,12 @@ impl<'a> Value<'a> {
 
     /// Returns the beginning of the value, on one line.
     pub(crate) fn line(self) -> String {
-        let mut line = String::new();
-        let shown_bytes = if let Some(text) = self.text() {
-            let shown = beginning(text.as_bytes(), Self::LINE_BYTES_MAX);
-            for char in String::from_utf8_lossy(shown).chars() {
-                push_visible(&mut line, if matches!(char, '\n' | '\r' | '\t') { ' ' } else { char });
-            }
-            shown.len()
+        let (line, shown_bytes) = if let Some(text) = self.text() {
+            let shown = text.split_at(text.floor_char_boundary(Self::LINE_BYTES_MAX)).0;
+            (visible(shown).replace("\r\n", " ").replace('\n', " "), shown.len())
         } else {
             let shown = self.start.get(..DUMP_LINE_BYTES).unwrap_or(self.start);
-            line = format!("binary: {}", hex(shown));
-            shown.len()
+            (format!("binary: {}", hex(shown)), shown.len())
         };
         if (shown_bytes as u64) < self.bytes { format!("{line}… ({} bytes)", count(self.bytes)) } else { line }
     }
@@ -130,6 +124,8 @@ mod tests {
             assert_eq!(html(Value::of(text.as_bytes())), format!("<code>{text}</code>"));
         }
         assert_eq!(Value::of("a\u{202e}\x1b[0m".as_bytes()).line(), r"a\u{202e}\x1b[0m");
+        assert_eq!(html(Value::of(b"a\tpaid\r")), "<code>a\tpaid\\x0d</code>");
+        assert_eq!(Value::of(b"a\r\nb\nc").line(), "a b c");
     }
 
     #[test]

@@ -7,17 +7,17 @@ import ssl
 import subprocess
 from base64 import b64encode
 from http.client import HTTPSConnection
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from defaults.helpers import issue_certificates, port_flags, triune
 from inputs.helpers import SAVED, command, get, succeed
 from support import HOST
+from support.cluster import background
 from support.oidc import Issuer
 from support.postgres import USER, migration
 from support.processes import output
-
-pytestmark = pytest.mark.gate
 
 RAW_ERROR = re.compile(r"OtherError|Unsupported[A-Z]|CaUsedAs|UnknownIssuer|invalid peer certificate")
 EC_KEY = ["ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
@@ -40,6 +40,7 @@ def states(cluster):
     return dict(re.findall(r"^(\w+)  +(\w+)", cluster.admin("source", "list"), re.MULTILINE))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
 def test_postgres_with_a_certificate_of_version_1(new_cluster, new_postgres, tmp_path, version):
     issue_certificates(tmp_path)
@@ -49,12 +50,12 @@ def test_postgres_with_a_certificate_of_version_1(new_cluster, new_postgres, tmp
     data = postgres.directory / str(postgres.ports[0])
     for source, target in ("server.pem", "server.crt"), ("server.key", "server.key"):
         shutil.chown(shutil.copy(tmp_path / source, data / target), USER or os.getuid())
-    postgres.sql("SET password_encryption = 'scram-sha-256'; ALTER ROLE postgres PASSWORD 'secret'")
+    postgres.sql("SET password_encryption = 'scram-sha-256'; ALTER ROLE postgres PASSWORD 'x,,y'")
 
-    (tmp_path / "pgpass").write_bytes(SAVED["UTF-16"]("*:*:*:postgres:secret\n"))
+    (tmp_path / "pgpass").write_bytes(SAVED["UTF-16"]("*:*:*:postgres:x,,y\n"))
     queries = {
         "default": "",
-        "require": "sslmode=require&channel_binding=require",
+        "require": "sslmode=require&channel_binding=require&password=x,,y",
         "jdbc": "ssl=true&gssencmode=disable&client_encoding=UTF8&connect_timeout=0",
         "allow": f"sslmode=allow&target_session_attrs=any&sslcompression=0&hostaddr={HOST}",
         "verified": f"sslmode=verify-ca&sslrootcert={tmp_path}/ca.pem",
@@ -78,12 +79,14 @@ def test_postgres_with_a_certificate_of_version_1(new_cluster, new_postgres, tmp
     assert not RAW_ERROR.search(cluster.log("m0"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("option", ["gssencmode=require", "sslcrl=crl.pem", "sslcert=me.pem", "require_auth=md5"])
 def test_an_option_that_cannot_be_honoured_is_named(cluster, tmp_path, option):
     result = triune(cluster, "start", f"--source=shop=postgres://{HOST}:1/shop?{option}", cwd=tmp_path)
     assert f"{option.split('=')[0]} is not supported; leave it out" in result.stderr
 
 
+@pytest.mark.gate
 def test_a_certificate_that_only_openssl_accepts(new_cluster, tmp_path):
     flags = issue_certificates(tmp_path)
     issue(tmp_path, "old")
@@ -114,6 +117,24 @@ def test_a_certificate_that_only_openssl_accepts(new_cluster, tmp_path):
     assert not RAW_ERROR.search(cluster.log("m0"))
 
 
+@pytest.mark.long
+def test_a_bucket_with_a_certificate_that_only_openssl_accepts(cluster, tmp_path):
+    issue_certificates(tmp_path)
+    issue(tmp_path, "old", subject=HOST)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "old.pem", tmp_path / "old.key")
+    with HTTPServer((HOST, next(cluster.free_ports)), BaseHTTPRequestHandler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        background(server.serve_forever)
+        env = {"AWS_ENDPOINT_URL": f"https://{HOST}:{server.server_port}", "SSL_CERT_FILE": tmp_path / "ca.pem"}
+        env |= {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+        error = triune(cluster, "archive", "list", "s3://bucket/archive", env=env).stderr
+        server.shutdown()
+    assert "X.509 version 3" in error
+    assert not RAW_ERROR.search(error), error
+
+
+@pytest.mark.gate
 def test_the_console_takes_a_certificate(new_cluster, tmp_path):
     (tmp_path / "password").write_text("secret")
     flags = [*issue_certificates(tmp_path), "--tls-client-auth=optional", f"--root-password-file={tmp_path}/password"]
@@ -139,6 +160,7 @@ def test_the_console_takes_a_certificate(new_cluster, tmp_path):
     assert statuses == [200, 403, 403, 401]
 
 
+@pytest.mark.gate
 def test_the_console_takes_a_token_and_tells_a_wrong_password_from_none(new_cluster, tmp_path):
     cluster = new_cluster(proxied=False, size=1)
     issuer = Issuer(cluster)

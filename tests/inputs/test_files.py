@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from redis import AuthenticationError
 
 from defaults.helpers import issue_certificates, port_flags, redis_of, start_one, triune
 from inputs.helpers import SAVED, command, succeed
@@ -94,7 +95,9 @@ def test_a_password_that_was_stored_with_the_quirks_of_its_file_still_works(new_
 
     for user, password in ("root", "secret"), ("root", "\ufeffsecret"), ("root", "\ufeffsecret\r"), ("anna", "secret "):
         assert redis.execute_command("AUTH", user, password)
-    assert command(cluster, "user list --user=root --password=other").returncode == 1
+    for user, password in ("root", "other"), ("anna", "secret"), ("anna", "secret \r"):
+        with pytest.raises(AuthenticationError):
+            redis.execute_command("AUTH", user, password)
 
 
 @pytest.mark.parametrize(

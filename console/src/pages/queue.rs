@@ -13,7 +13,7 @@ use triune_mq::internal::consumer_group::LagReport;
 use super::request::{Failure, PageRequest, link, value_link};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};
-use crate::text::utc;
+use crate::text::{PREVIEW_BYTES_MAX, utc};
 use crate::value::{Details, Value};
 
 pub(super) fn inspector(request: &PageRequest) -> Result<&Inspector, Failure> {
@@ -51,16 +51,23 @@ pub(super) fn records_url(topic: &str, partition: i32, at: RecordsAt) -> String 
     link("topic", parameters.iter().map(|(name, text)| (*name, text.as_bytes()))) + "#records-title"
 }
 
-/// Reads the value of the record that a link of [`records_table`] names.
+/// Reads the value, the key or the header of a record that a link of [`records_table`] names.
 pub(super) async fn value(request: &PageRequest) -> Result<Option<Bytes>, Failure> {
     let inspector = inspector(request)?;
     let (topic, _) = inspector.topic(&request.visitor, &request.text("name")).await?;
-    let (Some(partition), Some(offset)) = (request.number::<u16>("partition"), request.number::<i64>("offset")) else {
+    let (Some(partition), Some(offset)) =
+        (request.number::<u16>("partition"), request.number::<i64>("offset").filter(|it| *it >= 0))
+    else {
         return Ok(None);
     };
     let at = PageAt::StartOf(offset..offset.saturating_add(1));
     let page = inspector.records(&request.visitor, &topic, partition.into(), at).await?;
-    Ok(page.records.into_iter().next().and_then(|record| record.value))
+    let Some(record) = page.records.into_iter().next() else { return Ok(None) };
+    Ok(match request.number::<usize>("part") {
+        Some(index) => record.headers.into_iter().nth(index).and_then(|(_, content)| content),
+        None if request.text("part") == "key" => record.key,
+        None => record.value,
+    })
 }
 
 pub(super) fn truncation(report: &LagReport) -> Markup {
@@ -71,23 +78,26 @@ pub(super) fn truncation(report: &LagReport) -> Markup {
 pub(super) fn records_table(topic: &str, records: &[(i32, RawRecord)], details: Details) -> Markup {
     let null = || html! { span.dim { "null" } };
     let row = |(partition, record): &(i32, RawRecord)| {
+        let url = |part: &str, bytes: &[u8]| {
+            let [partition, offset] = [partition.to_string(), record.offset.to_string()];
+            let place = [("name", topic), ("partition", &partition), ("offset", &offset), ("part", part)];
+            value_link("topics", bytes.len() as u64, place.map(|(name, text)| (name, text.as_bytes())))
+        };
+        let name = |part: &str, bytes: &[u8]| {
+            html! { (key(bytes)) @if bytes.len() > PREVIEW_BYTES_MAX { " " a href=(url(part, bytes)) { "Open" } } }
+        };
         let headers = html! {
-            @for (name, content) in &record.headers {
-                div { (key(&[&name[..], b"=", content.as_deref().unwrap_or(b"null")].concat())) }
+            @for (index, (header, content)) in record.headers.iter().enumerate() {
+                div { (name(&index.to_string(), &[&header[..], b"=", content.as_deref().unwrap_or(b"null")].concat())) }
             }
             @if record.headers.len() == Inspector::HEADERS_MAX { "…" }
-        };
-        let url = |bytes: &[u8]| {
-            let [partition, offset] = [partition.to_string(), record.offset.to_string()];
-            let place = [("name", topic), ("partition", &partition), ("offset", &offset)];
-            value_link("topics", bytes.len() as u64, place.map(|(name, text)| (name, text.as_bytes())))
         };
         [
             partition.render(),
             html! { a href=(records_url(topic, *partition, RecordsAt::Offset(record.offset))) { (record.offset) } },
             utc(record.timestamp_ms).render(),
-            record.key.as_deref().map_or_else(null, key),
-            record.value.as_deref().map_or_else(null, |bytes| Value::of(bytes).render(details, || url(bytes))),
+            record.key.as_deref().map_or_else(null, |bytes| name("key", bytes)),
+            record.value.as_deref().map_or_else(null, |bytes| Value::of(bytes).render(details, || url("value", bytes))),
             headers,
         ]
     };

@@ -63,9 +63,12 @@ impl FromRequestParts<Site> for PageRequest {
             )
                 .into_response());
         }
-        let decode = |text: &str| unescape(&Vec::from_iter(percent_decode_str(&text.replace('+', " "))));
+        let decode = |name: &str, text: &str| {
+            let typed = Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+            if name == LITERAL_PARAMETER { typed } else { unescape(&typed) }
+        };
         let pairs = request.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
-        let parameters = pairs.map(|(name, value)| (name.to_owned(), decode(value))).collect();
+        let parameters = pairs.map(|(name, value)| (name.to_owned(), decode(name, value))).collect();
         Ok(Self { site: site.clone(), visitor, client, parameters, had_current_users })
     }
 }
@@ -251,8 +254,9 @@ pub(super) fn empty_list(request: &PageRequest, item: &str) -> Markup {
 }
 
 pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
-    let encode = |bytes: &[u8]| percent_encode(escape(bytes).as_bytes(), NON_ALPHANUMERIC).to_string();
-    let pairs = parameters.into_iter().map(|(name, value)| format!("{}={}", encode(name.as_bytes()), encode(value)));
+    let encode = |text: &str| percent_encode(text.as_bytes(), NON_ALPHANUMERIC).to_string();
+    let pairs =
+        parameters.into_iter().map(|(name, value)| format!("{}={}", encode(name), encode(&as_typed(name, value))));
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
 }
 
@@ -263,9 +267,15 @@ pub(super) fn value_link<'a>(store: &str, bytes: u64, place: impl IntoIterator<I
 
 /// Renders a form field that retains its submitted value.
 pub(super) fn text_field(request: &PageRequest, label: &str, name: &str) -> Markup {
-    html! { label { span { (label) } input type="search" name=(name) value=(escape(request.bytes(name))); } }
+    html! { label { span { (label) } input type="search" name=(name) value=(as_typed(name, request.bytes(name))); } }
 }
 
+fn as_typed(name: &str, value: &[u8]) -> String {
+    if name == LITERAL_PARAMETER { String::from_utf8_lossy(value).into_owned() } else { escape(value) }
+}
+
+/// The part of a value to search for. It has no escapes, because a value is shown with its backslashes as they are.
+const LITERAL_PARAMETER: &str = "text";
 /// The sections that show this member's own replicas.
 const LOCAL_SECTIONS: [&str; 5] = ["placement", "topics", "consumer-groups", "keys", "audit"];
 /// The content security policy: only the console's own script and style sheet, and no frames.

@@ -106,17 +106,19 @@ pub trait Verifiers: Sized {
 
 /// Lists what a client may mean by a password, beginning with its exact bytes.
 ///
-/// A password that is set from a file lacks the file's byte order mark and its final white space. A client that passes
-/// `$(cat FILE)` sends them. And 0.5.0 has stored the mark as a part of root's password, which nobody else can reset.
+/// Only root has more than one, because nobody else can reset its password. That comes from a file, whose byte order mark
+/// and final white space a client sends if it passes `$(cat FILE)`. And 0.5.0 has stored the mark with the password.
 pub(super) fn spellings(name: &[u8], password: &[u8]) -> Vec<Vec<u8>> {
     const MARK: &[u8] = "\u{feff}".as_bytes();
-    let plain = password.strip_prefix(MARK).unwrap_or(password).trim_ascii_end();
     let mut spellings = vec![password.to_vec()];
-    if plain != password {
-        spellings.push(plain.to_vec());
-    }
     if name == triune_member::users::ROOT.as_bytes() {
-        spellings.push([MARK, plain].concat());
+        let unmarked = password.strip_prefix(MARK).unwrap_or(password);
+        let plain = unmarked.trim_ascii_end();
+        for other in [plain.to_vec(), [MARK, plain].concat(), [MARK, unmarked].concat()] {
+            if !spellings.contains(&other) {
+                spellings.push(other);
+            }
+        }
     }
     spellings
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use triune_member::settings;
-use triune_member::settings::{Key, duration, list, pair, shared, size};
+use triune_member::settings::{Key, duration, shared, size};
 #[cfg(feature = "mariadb")]
 use triune_txn::mariadb;
 use triune_txn::postgres;
@@ -56,8 +56,8 @@ settings! {
 pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
     // A URL has commas of its own, between its hosts. A fragment that begins no new pair continues the previous URL.
     let mut pairs: Vec<(&str, String)> = Vec::new();
-    for piece in list(text) {
-        match (pair(piece).filter(|(_, url)| is_url(url)), pairs.last_mut()) {
+    for piece in text.split(',').filter(|_| !text.trim().is_empty()) {
+        match (piece.split_once('=').filter(|(_, url)| is_url(url.trim_start())), pairs.last_mut()) {
             (Some((name, url)), _) => pairs.push((name, url.to_owned())),
             (None, Some((_, url))) if !piece.contains("://") => url.extend([",", piece]),
             (None, _) => return Err("expected NAME=postgres://USER@HOST/DATABASE".into()),
@@ -66,7 +66,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
     let mut urls = SourceUrls::new();
     for (name, url) in pairs {
         let name = parse_name(name).map_err(|expected| format!("the name of a source must have {expected}"))?;
-        let connector = parse_url(&url).map_err(|error| format!("the URL of {name}: {error}"))?;
+        let connector = parse_url(url.trim()).map_err(|error| format!("the URL of {name}: {error}"))?;
         if urls.insert(name.clone(), connector).is_some() {
             return Err(format!("two sources are named {name}"));
         }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -35,6 +35,10 @@ use super::outbound::set_tcp_timeouts;
 use crate::{Event, Exchange, Lane, LinkSession, NodeId};
 
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
+const RECENT_WARNINGS_MAX: usize = 64;
+
+/// When each kind of fault of each host was logged. A health check that speaks HTTP repeats its fault forever.
+type RecentWarnings = BTreeMap<(&'static str, IpAddr), Instant>;
 
 /// One accepted connection. It carries one pipe, or several if a proxy merges them.
 struct Connection {
@@ -47,8 +51,7 @@ struct Connection {
     /// The connection's permit, which moves here from [`SilentConnections`] at the first hello.
     permit: OnceLock<OwnedSemaphorePermit>,
     exchanges: mpsc::Sender<Exchange>,
-    /// When each kind of fault was last logged for this port. A health check that speaks HTTP repeats its fault forever.
-    warned_at: Arc<Mutex<BTreeMap<&'static str, Instant>>>,
+    warned_at: Arc<Mutex<RecentWarnings>>,
 }
 
 /// The newest inbound connection of each peer and lane.
@@ -222,10 +225,12 @@ impl Connection {
     fn fault(&self, label: &'static str, reason: impl std::fmt::Display) {
         self.shared.stats.inbound_faults.add(label);
         let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned_at.get(label).is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+        warned_at.retain(|_, at| at.elapsed() < WARN_INTERVAL);
+        let kind = (label, self.from.ip());
+        if warned_at.contains_key(&kind) || warned_at.len() == RECENT_WARNINGS_MAX {
             return debug!(from = %self.from, %reason, "connection closed");
         }
-        warned_at.insert(label, Instant::now());
+        warned_at.insert(kind, Instant::now());
         warn!(from = %self.from, %reason, "connection closed; others like it are not logged for a minute");
     }
 }

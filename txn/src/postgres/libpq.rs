@@ -19,7 +19,7 @@ struct Foreign {
 
 /// The names of all options that [`apply`] handles.
 pub(super) fn names() -> Vec<&'static str> {
-    FOREIGN.iter().map(|it| it.option).chain(IGNORED).chain(REQUIRING_TLS.map(|(option, _)| option)).collect()
+    FOREIGN.iter().map(|it| it.option).chain(IGNORED).chain(REQUIRING_TLS.map(|(option, ..)| option)).collect()
 }
 
 /// Fills in the options that the connection string lacks, and rejects what cannot be honoured.
@@ -54,8 +54,16 @@ pub(super) fn apply(options: &mut Options, variable: impl Fn(&str) -> Option<Str
             options.entry(option).or_insert(value);
         }
     }
-    let needs_tls =
-        REQUIRING_TLS.iter().any(|(option, values)| options.get(option).is_some_and(|it| values.contains(&&**it)));
+    let mut needs_tls = false;
+    for (option, requiring, neutral) in REQUIRING_TLS {
+        match options.get(option).map(|value| value.to_ascii_lowercase()) {
+            Some(value) if requiring.contains(&&*value) => needs_tls = true,
+            Some(value) if !neutral.contains(&&*value) => {
+                return Err(UrlError(format!("this value of {option} is not supported; use sslmode instead")));
+            }
+            _ => {}
+        }
+    }
     if needs_tls && options.get("sslmode").is_none_or(|mode| matches!(&**mode, "disable" | "allow" | "prefer")) {
         options.insert("sslmode", "require".into());
     }
@@ -101,10 +109,13 @@ const IGNORED: [&str; 10] = [
     "sslpassword",
 ];
 
-/// The options that mean at least `sslmode=require`, with the values that do. A server that accepts a direct handshake
-/// also accepts the usual one.
-const REQUIRING_TLS: [(&str, &[&str]); 3] =
-    [("ssl", &["true", "1"]), ("requiressl", &["1"]), ("sslnegotiation", &["direct"])];
+/// The options that can mean at least `sslmode=require`, with the values that do and those that change nothing. A server
+/// that accepts a direct handshake also accepts the usual one.
+const REQUIRING_TLS: [(&str, &[&str], &[&str]); 3] = [
+    ("ssl", &["true", "1"], &["false", "0"]),
+    ("requiressl", &["1"], &["0"]),
+    ("sslnegotiation", &["direct"], &["postgres"]),
+];
 
 #[cfg(test)]
 mod tests {
@@ -130,6 +141,10 @@ mod tests {
         assert_eq!(mode("PGSSLMODE", "prefer", &[("ssl", "true")]), "require");
         assert_eq!(mode("PGSSLMODE", "verify-full", &[("ssl", "true")]), "verify-full");
         assert_eq!(mode("PGSSLMODE", "", &[("sslmode", "verify-ca"), ("requiressl", "1")]), "verify-ca");
+        assert_eq!(mode("PGSSLMODE", "", &[("ssl", "True")]), "require");
+        for written in [("ssl", "require"), ("ssl", "verify-full"), ("ssl", "on"), ("requiressl", "yes")] {
+            assert!(with("PGSSLMODE", "", &[written]).unwrap_err().to_string().contains("use sslmode"));
+        }
     }
 
     #[test]

@@ -95,6 +95,10 @@ fn find(reply: Reply, is_wanted: &dyn Fn(&[u8]) -> bool) -> Option<Bytes> {
     }
 }
 
+fn text_bytes(reply: &Reply) -> u64 {
+    reply.bytes().len() as u64 + reply.items().iter().map(text_bytes).sum::<u64>()
+}
+
 fn digest(bytes: &[u8]) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes)
 }
@@ -188,19 +192,20 @@ impl Part {
         }
     }
 
-    /// Returns the URL of a whole string or element, which is read from the place `from` on.
-    fn url(&self, value: Value<'_>, from: &[u8], count: u64) -> String {
+    /// Returns the URL of a whole string or element. It is read from the place `from` on, in a reply of at most `bytes`.
+    fn url(&self, value: Value<'_>, from: &[u8], count: u64, bytes: u64) -> String {
         let [database, count, digest] = [self.database.into(), count, digest(value.start)].map(|it| it.to_string());
         let numbers = [("database", &database), ("count", &count), ("digest", &digest)];
         let place = [("key", self.name.as_slice()), ("from", from)];
-        value_link("cache", value.bytes, place.into_iter().chain(numbers.map(|(name, text)| (name, text.as_bytes()))))
+        value_link("cache", bytes, place.into_iter().chain(numbers.map(|(name, text)| (name, text.as_bytes()))))
     }
 
     /// `length` is the number of bytes of a string.
     fn render(&self, reply: &Reply, length: u64) -> Markup {
+        let reply_bytes = text_bytes(reply);
         let closed_at = |reply: &Reply, from: &[u8], count| {
             let value = Value::of(reply.bytes());
-            value.render(Details::Collapsed, || self.url(value, from, count))
+            value.render(Details::Collapsed, || self.url(value, from, count, reply_bytes))
         };
         let closed = |reply: &Reply| closed_at(reply, self.from.as_bytes(), self.count);
         let at_index = |reply: &Reply, index: u64| closed_at(reply, index.to_string().as_bytes(), 1);
@@ -208,7 +213,7 @@ impl Part {
         match self.kind {
             Kind::String => {
                 let value = Value { start: reply.bytes(), bytes: length };
-                value.render(Details::Expanded, || self.url(value, b"", 1))
+                value.render(Details::Expanded, || self.url(value, b"", 1, length))
             }
             Kind::Hash => {
                 let rows = pairs(scanned).map(|[field, content]| [key(field.bytes()), closed(content)]);

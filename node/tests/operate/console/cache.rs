@@ -50,6 +50,16 @@ fn each_type_shows_its_value_and_the_list_has_every_key() {
 }
 
 #[test]
+fn a_field_opens_whole_however_large_its_hash_is() {
+    let (cluster, addr) = one_member(&[]);
+    let fill = "for n = 1, 40 do redis.call('hset', KEYS[1], n, n .. string.rep('x', 600000)) end";
+    Redis::connect(&addr).call(&format!("EVAL \"{fill}\" 1 hash"));
+    let query = link(&page(&cluster, "/cache?key=hash"), "Open the whole value").unwrap();
+    let whole = page(&cluster, &format!("/value{query}"));
+    assert!(status(&whole) == "200" && whole.ends_with(&"x".repeat(600_000)), "{:.300}", whole);
+}
+
+#[test]
 fn the_console_does_not_show_its_own_reads_as_load() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);

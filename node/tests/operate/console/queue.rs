@@ -73,6 +73,19 @@ fn a_search_finds_records_in_all_partitions_by_key_text_and_time() {
 }
 
 #[test]
+fn a_value_is_found_as_it_is_shown_and_a_long_key_or_header_opens_whole() {
+    let (cluster, mut kafka) = member_with_topic();
+    let [key, header] = ["k", "h"].map(|letter| letter.repeat(5_000));
+    append(&mut kafka, 0, &[RawRecord { key: Some(key.clone().into()), ..record(r"a \xdeadbeef") }]);
+    append(&mut kafka, 1, &[RawRecord { headers: vec![("name".into(), Some(header.clone().into()))], ..record("b") }]);
+    assert_eq!(steps(&cluster, "text=%5Cxdeadbeef").concat(), ["0@0"]);
+    for (partition, expected) in [key, header].iter().enumerate() {
+        let query = link(&page(&cluster, &format!("/topic?name=t&partition={partition}")), "Open").unwrap();
+        assert!(page(&cluster, &format!("/value{query}")).ends_with(&format!("\r\n\r\n{expected}")));
+    }
+}
+
+#[test]
 fn each_step_of_a_search_is_bounded_and_the_next_misses_nothing() {
     let (cluster, mut kafka) = member_with_topic();
     let keyed = |key: &'static str, value: Bytes| RawRecord { key: Some(key.into()), ..record(value) };

@@ -161,6 +161,9 @@ fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
         (None, _) => {
             let causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
             let cause = causes.filter(|cause| cause.is::<io::Error>()).last().map(ToString::to_string);
+            if cause.as_ref().is_some_and(|cause| cause.starts_with("invalid peer certificate")) {
+                return ObjectError::Failed(REJECTED_CERTIFICATE.into());
+            }
             return ObjectError::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid response")));
         }
     };
@@ -168,6 +171,8 @@ fn explain(error: &object_store::Error, setting: &str) -> ObjectError {
 }
 
 const CHECK_SERVER: &str = "check the server, the network, and AWS_ENDPOINT_URL or the URL's ?endpoint=";
+const REJECTED_CERTIFICATE: &str = "the server's certificate is rejected; it must be current, have X.509 version 3 and the \
+    host in its subjectAltName, not be marked as a CA, and have an issuer that the system or SSL_CERT_FILE trusts";
 const WRONG_REGION: &str = "the bucket is in another region; set AWS_REGION, or add ?region= to the URL";
 /// A request that fails later than this after its start is not retried.
 const RETRY_WINDOW: Duration = Duration::from_secs(15);

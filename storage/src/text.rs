@@ -15,12 +15,15 @@ pub fn decode(input: impl Read) -> impl Read {
 }
 
 /// Reads a file in which white space at the end of a line means nothing, such as PEM, and removes that. Its comments
-/// may have any encoding.
+/// may have any encoding. It may have been joined from several files, each with a byte order mark.
 ///
 /// # Errors
 /// If the file cannot be read.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    Ok(Vec::from_iter(decoded(path)?.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end)).join(&b'\n'))
+    let bytes = decoded(path)?;
+    let lines = bytes.split(|byte| *byte == b'\n');
+    let lines = lines.map(|line| line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii_end());
+    Ok(Vec::from_iter(lines).join(&b'\n'))
 }
 
 /// Reads a file in which every character counts.

@@ -32,6 +32,10 @@ def test_produce(member):
         blanks = " \t" if name == "trailing blanks" else ""
         assert records(member, f"text{number}") == [(key, value + blanks) for key, value in expected], name
 
+    assert "CR alone" in produce(member, "tabs", b"a\tb\rc\td\r").stderr
+    produce(member, "tabs", b"a\tb\n", r"--key-separator=\t")
+    assert records(member, "tabs") == [("a", "b")]
+
     produce(member, "binary", b'{"value": {"base64": "/w0="}}\r\n', "--json")
     assert records(member, "binary") == [(None, {"base64": "/w0="})]
 
@@ -69,6 +73,10 @@ role_prefix = "triune-"
     texts["token"] = issuer.token("ada", groups=["triune-monitor"], exp=2**32) + "\n"
     for file, text in texts.items():
         (tmp_path / file).write_bytes(SAVED[name](text))
+    if name != "no final line break":
+        issue_certificates(tmp_path / "other")
+        bundle = [(tmp_path / "other/ca.pem").read_text(), texts["ca.pem"]]
+        (tmp_path / "ca.pem").write_bytes(b"".join(map(SAVED[name], bundle)))
     cluster.flags.append("--config=triune.toml")
     cluster.start(0, cwd=tmp_path)
 

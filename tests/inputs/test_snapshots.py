@@ -32,10 +32,11 @@ def key(kind, name, value):
     return bytes([kind]) + string(name) + value
 
 
-def load(member, header, *records):
+def load(member, header, *records, flags=()):
     path = member.directory / "dump.rdb"
     path.write_bytes(header + b"\xfe\0" + b"".join(records) + END)
-    return triune(member, "import", "redis", path, "--replace", f"--redis-addr={member.addresses('redis')[0]}")
+    address = member.addresses("redis")[0]
+    return triune(member, "import", "redis", path, "--replace", f"--redis-addr={address}", *flags)
 
 
 PLAIN = [key(0, b"a", string(b"1")), key(2, b"b", b"\x01" + string(b"x")), key(16, b"c", listpack(b"f", b"v"))]
@@ -89,10 +90,12 @@ def test_what_cannot_be_read_changes_nothing_and_names_the_cause(member):
         (b"REDIS0006", key(9, b"hash", string(b"\0\xff")), outdated),
         (b"REDIS0006", key(10, b"list", string(bytes(11))), outdated),
         (b"REDIS0004", b"", outdated),
+        (b"\x1f\x8b\x08", b"", "gunzip"),
         (b"REDIS0009", END + b"*1\r\n$8\r\nFLUSHALL\r\n", "run SAVE on the server"),
         (b"REDIS0009", END + b"REDIS0009", "more data after its end"),
     ]:
         result = load(member, header, *PLAIN, record)
         assert result.returncode == 1
         assert message in result.stderr
-        assert redis.keys() == [b"earlier"]
+    assert "only in [0]" in load(member, b"REDIS0012", *PLAIN, flags=["--database=5=0"]).stderr
+    assert redis.keys() == [b"earlier"]

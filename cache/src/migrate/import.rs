@@ -325,10 +325,19 @@ fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
     databases.open_chosen(&mut DryRun)?;
     let mut reader = FileReader::open(file)?;
     let mut translator = Translator::new(databases, Values::new(ExpiryPause::default()));
+    let mut in_file = BTreeSet::new();
     while let Some(record) = reader.next()? {
+        if let Record::Key { database, .. } = record {
+            in_file.insert(database);
+        }
         translator.record(record, &mut DryRun)?;
     }
-    Ok(reader.finish()?)
+    reader.finish()?;
+    // A mistyped number must not empty its destination.
+    if !in_file.is_empty() && !in_file.iter().any(|database| translator.databases.includes(*database)) {
+        return Err(Error::NothingChosen(in_file.into_iter().collect()));
+    }
+    Ok(())
 }
 
 /// Checks that each database of the source has a destination. A snapshot can be read only once, so this stands in for a

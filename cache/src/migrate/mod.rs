@@ -117,6 +117,9 @@ pub enum Error {
     /// [`Import::databases`] is wrong.
     #[error("database {0} cannot be a destination: each must be from 0 to 15, and be named only once")]
     Destination(u8),
+    /// The file has keys only in these databases, none of which [`Import::databases`] names.
+    #[error("the file has no keys in the databases that --database chooses, only in {0:?}")]
+    NothingChosen(Vec<u64>),
     /// The source has done something that would harm keys from elsewhere.
     #[error("the import cannot replicate {0}")]
     NotReplicable(String),

@@ -94,7 +94,7 @@ fn pairs_table(pairs: &[KeyValue]) -> Markup {
 }
 
 fn denial() -> Failure {
-    Failure(StatusCode::FORBIDDEN, "You do not have permission to read all of these keys.".into())
+    Failure(StatusCode::FORBIDDEN, "You do not have permission to read this key, or all keys of this range.".into())
 }
 
 /// Links to each key, prefix and range that the user may read.

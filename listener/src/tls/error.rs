@@ -25,7 +25,7 @@ pub enum LoadError {
 pub enum TlsError {
     #[error("cannot read {path}: {cause}")]
     Unreadable { path: PathBuf, cause: String },
-    #[error("{0} is incomplete or does not contain certificates in PEM format; `openssl x509` converts other formats")]
+    #[error("{0} is incomplete or does not contain certificates in PEM format; convert other formats with openssl")]
     NoCertificates(PathBuf),
     #[error("{0} contains an invalid certificate")]
     InvalidCa(PathBuf, #[source] Explained),

@@ -176,6 +176,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
 }
 
 fn open_snapshot(path: &Path) -> anyhow::Result<File> {
+    ensure!(!path.to_string_lossy().contains("://"), "it is not a file; name a server with --follow HOST:PORT");
     let file = File::open(path)?;
     let kind = file.metadata()?.file_type();
     ensure!(!kind.is_dir(), "it is a directory; name the server's dump.rdb, or replicate from it with --follow");
@@ -203,6 +204,7 @@ async fn handle_signals(mut interrupt: Signal, mut terminate: Signal, switch: Ar
 
 pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
     let ExportOptions { file, reader, target } = options;
+    ensure!(file != Path::new("-"), "an export cannot go to stdout, because its header is written last; name a file");
     let product = if matches!(reader, Reader::Valkey) { Product::Valkey } else { Product::Redis };
     let triune = target.server()?;
     let part = PartFile::create(&file, "an RDB file", &[b"REDIS00", b"VALKEY0"]);

@@ -50,7 +50,8 @@ impl Layers {
         }
         for key in keys::KEYS.iter() {
             if let Some(text) = environment.get(&keys::variable(key)) {
-                layers.insert(key, text.clone(), Origin::Environment);
+                // An environment file with CRLF leaves a CR in each value.
+                layers.insert(key, text.trim_end_matches('\r').to_owned(), Origin::Environment);
             }
         }
         for (key, text) in flags {

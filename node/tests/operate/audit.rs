@@ -68,7 +68,7 @@ fn changes_on_each_port_survive_the_member_that_served_them() {
     cluster.kill(0);
     await_all(&cluster, 1);
     assert_eq!(json(&cluster, 1, "audit")["entries"].as_array().unwrap().len(), expected.len());
-    let table = command(&cluster, 1, "audit ORDERS --kind=administration --limit=1").unwrap();
+    let table = command(&cluster, 1, "audit ORDERS --kind=deletion --limit=1").unwrap();
     assert!(table.contains("DeleteTopics") && table.lines().count() == 2, "{table}");
 }
 

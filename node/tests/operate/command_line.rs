@@ -81,7 +81,8 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     assert_eq!(parsed("consumer-group reset g t --to 1"), json!([{ "partition": 0, "new_offset": 1 }]));
     assert_eq!(parsed("consumer-group list"), json!([{ "group": "g", "state": "Empty", "type": "consumer" }]));
     let offsets = json!([{ "topic": "t", "partition": 0, "committed": 1, "next_offset": 2, "lag": 1 }]);
-    assert_eq!(parsed("consumer-group describe g"), json!({ "state": "Empty", "offsets": offsets, "members": [] }));
+    let group = json!({ "state": "Empty", "offsets": offsets, "deleted_unread": 0, "members": [] });
+    assert_eq!(parsed("consumer-group describe g"), group);
     let ranges = json!([{ "slots": "0-16383", "count": 16384, "group": 0, "leader": "m0" }]);
     assert_eq!(parsed("slots list"), json!({ "ranges": ranges, "moves": [], "is_spread": false }));
     assert_eq!(parsed("source list"), json!([]));

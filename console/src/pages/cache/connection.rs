@@ -50,9 +50,10 @@ impl Connection {
     /// Runs one command. An error reply is a failure.
     pub(super) async fn call(&mut self, command: &[&[u8]]) -> Result<Reply, Failure> {
         match self.pipeline(&[command]).await?.pop().unwrap_or(Reply::Null) {
-            Reply::Error(text) if text.starts_with("NOPERM") => {
-                Err(Failure(StatusCode::FORBIDDEN, preview(text.as_bytes())))
-            }
+            Reply::Error(text) if text.starts_with("NOPERM") => Err(Failure(
+                StatusCode::FORBIDDEN,
+                "You do not have permission to read this key, or to list keys.".into(),
+            )),
             Reply::Error(text) if text.starts_with("LOADING") || text.starts_with("CLUSTERDOWN") => Err(no_leader()),
             Reply::Error(text) => Err(Failure::unavailable(preview(text.as_bytes()))),
             reply => Ok(reply),

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use anyhow::Context as _;
 use clap::Args;
+use clap::builder::{StringValueParser, TypedValueParser as _};
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
 use triune_mq::internal::calls;
@@ -42,8 +43,8 @@ pub(crate) struct Options {
 
 #[derive(Debug, Args)]
 struct Layout {
-    /// Print each record's key and this text before its value
-    #[arg(long, value_name = "TEXT")]
+    /// Print each record's key and this text before its value; \t is a tab
+    #[arg(long, value_name = "TEXT", value_parser = StringValueParser::new().map(super::with_tabs))]
     key_separator: Option<String>,
     /// Begin each line with the record's headers, as NAME=VALUE,NAME=VALUE, and a tab
     #[arg(long)]

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use bytes::Bytes;
 use triune_mq::BATCH_BYTES_MAX;
 use triune_mq::internal::calls::PRODUCE_BYTES_MAX;
@@ -43,8 +43,12 @@ impl<R: Read> Lines<R> {
                 if self.input.by_ref().take(BATCH_BYTES_MAX as u64 + 2).read_until(b'\n', &mut line)? == 0 {
                     return Ok(None);
                 }
-                line.pop_if(|last| *last == b'\n');
+                let is_whole_input = line.pop_if(|last| *last == b'\n').is_none() && self.number == 0;
                 line.pop_if(|last| *last == b'\r');
+                if is_whole_input && line.contains(&b'\r') {
+                    self.number += 1;
+                    bail!("the lines end with CR alone; convert them to LF, or use --json for a value with a CR");
+                }
                 line
             }
         };

@@ -28,3 +28,8 @@ pub(super) fn finish(result: anyhow::Result<()>) -> ExitCode {
         }
     }
 }
+
+/// Reads `\t` in a separator as a tab, as kcat does.
+fn with_tabs(separator: String) -> String {
+    separator.replace(r"\t", "\t")
+}

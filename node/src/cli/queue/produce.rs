@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
 use indicatif::ProgressBar;
 use triune_mq::internal::calls::{self, PRODUCE_BYTES_MAX};
 use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData};
@@ -27,8 +27,8 @@ pub(crate) struct Options {
     /// Write to this partition [default: chosen by key, or round-robin]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u16>,
-    /// Split each line into key and value at the first occurrence of this text
-    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    /// Split each line into key and value at the first occurrence of this text; \t is a tab. A line without it has no key
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new().map(super::with_tabs))]
     key_separator: Option<String>,
     /// Add this header to each record. Without "=", its value is null. Can be repeated
     #[arg(short = 'H', long, value_name = "NAME=VALUE", value_parser = NonEmptyStringValueParser::new())]

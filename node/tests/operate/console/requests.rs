@@ -35,7 +35,7 @@ fn only_root_sees_clients_and_slow_requests_and_an_auditor_the_audit_log() {
         let read = |query, heading| column(&page_of(&cluster, user, &format!("/audit?{query}")), heading);
         until("the deletion is listed", || read("find=deletetopics", "Target").pop());
         assert_eq!([read("find=deletetopics", "User"), read("find=deletetopics", "Target")], [["root"], ["orders"]]);
-        assert!(until("the flush is listed", || read("kind=deletion", "Client").pop()).ends_with(ESCAPED));
+        assert!(until("the flush is listed", || read("kind=deletion&find=flush", "Client").pop()).ends_with(ESCAPED));
     }
 
     for (user, path) in ["anna", "monitor"]

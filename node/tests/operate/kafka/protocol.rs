@@ -49,9 +49,16 @@ fn each_version_has_its_meaning(client: &mut Client) {
     let request = MetadataRequest { include_cluster_authorized_operations: true, ..Default::default() };
     assert!(client.call_in_version(8, &request).cluster_authorized_operations > 0);
 
-    let join = JoinGroupRequest { member_id: String::new(), group_instance_id: Some("i".into()), ..new_member(client) };
+    // A group of its own, so that the SyncGroup has ample time, and the join waits for no earlier member.
+    let join = JoinGroupRequest {
+        group_id: "static".into(),
+        member_id: String::new(),
+        group_instance_id: Some("i".into()),
+        rebalance_timeout_ms: 60_000,
+        ..new_member(client)
+    };
     let JoinGroupResponse { generation_id, member_id, .. } = client.call(&join);
-    client.call(&SyncGroupRequest { group_id: "g".into(), generation_id, member_id, ..Default::default() });
+    client.call(&SyncGroupRequest { group_id: "static".into(), generation_id, member_id, ..Default::default() });
     let restarts = [8, 9].map(|version| client.call_in_version(version, &join));
     assert_eq!(restarts.map(|it| (it.leader == it.member_id, it.skip_assignment)), [(false, false), (true, true)]);
 }

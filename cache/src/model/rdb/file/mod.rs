@@ -146,6 +146,7 @@ impl<R: BufRead> FileReader<R> {
             (None, [b'V', b'C', b'S', ..]) => {
                 return Err(invalid("Valkey has compressed all of it; set its rdbcompression to yes, and run SAVE"));
             }
+            (None, [0x1f, 0x8b, ..]) => return Err(invalid("it is compressed; run gunzip on it")),
             (None, _) => return Err(invalid("it does not begin with REDIS or VALKEY")),
         };
         Ok(())

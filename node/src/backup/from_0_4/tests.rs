@@ -7,10 +7,13 @@ use ring::digest::{SHA256, digest};
 
 use super::*;
 
-const MARK: (u8, &[u8], &[u8]) = (4, b"mark", b"\x08\x1f");
+/// A table, a key and a value.
+type OldRow<'a> = (u8, &'a [u8], &'a [u8]);
+
+const MARK: OldRow<'_> = (4, b"mark", b"\x08\x1f");
 
 /// Builds a backup with these rows in group 0 and in one data group.
-fn file(group_count: u32, groups: [&[(u8, &[u8], &[u8])]; 2]) -> Cursor<Vec<u8>> {
+fn file(group_count: u32, groups: [&[OldRow<'_>]; 2]) -> Cursor<Vec<u8>> {
     let mut body = Vec::new();
     for rows in groups {
         let mut snapshot = b"TRIUNES1".to_vec();
@@ -27,7 +30,7 @@ fn file(group_count: u32, groups: [&[(u8, &[u8], &[u8])]; 2]) -> Cursor<Vec<u8>>
     Cursor::new([&file, digest(&SHA256, &file).as_ref()].concat())
 }
 
-fn converted(rows: &[(u8, &[u8], &[u8])]) -> Vec<(u8, Bytes)> {
+fn converted(rows: &[OldRow<'_>]) -> Vec<(u8, Bytes)> {
     let mut file = file(1, [rows, &[]]);
     let mut found = Vec::new();
     let mut keep = |(table, _, value): Row| {

@@ -143,7 +143,7 @@ def test_console_values(cluster):
         assert (key in page_with(key, "v")) == is_whole
         value = "v" * (16 * KIB + excess)
         assert (value in page_with("text", value)) == is_whole
-        text = "j" * (64 * KIB - len(json.dumps([""], indent=2)) + excess)
+        text = "j" * (64 * KIB - len(json.dumps([""])) + excess)
         assert (text in page_with("json", json.dumps([text]))) == is_whole
 
     headers = [word for number in range(1, 22) for word in ("HEADER", f"header-{number}", "v")]
@@ -169,7 +169,7 @@ def test_console_has_no_limit_on_partitions_and_offsets(cluster):
 def test_console_scan(single):
     redis = redis_client(single, start(single))
     redis.mset(dict.fromkeys(range(9_900), "v"))
-    assert "No keys." in single.page(0, "/cache?pattern=none*")
+    assert "No key matches." in single.page(0, "/cache?pattern=none*")
     redis.mset(dict.fromkeys(range(12_000), "v"))
     assert "in this part of the database" in single.page(0, "/cache?pattern=none*")
 

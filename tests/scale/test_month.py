@@ -88,9 +88,9 @@ async def test_every_store_accepts_writes_after_a_month(new_cluster):
     await kv.Put(rpc.PutRequest(key=b"new", value=value))
     assert cache.set("new", "v")
 
-    produced = DAYS * PRODUCERS_PER_DAY + CONNECTIONS
+    produced = (DAYS * PRODUCERS_PER_DAY + CONNECTIONS) * PARTITIONS + DAYS
     lag = 'kafka_consumergroup_lag_sum{{consumergroup="{}",topic="t"}}'.format
-    assert [cluster.metric(0, lag("payments")), cluster.metric(0, lag("shipping"))] == [produced + DAYS, produced]
+    assert [cluster.metric(0, lag("payments")), cluster.metric(0, lag("shipping"))] == [produced] * 2
     assert cluster.page(0, "/metrics").count("\nkafka_consumergroup_lag_sum{") == DAYS * GROUPS_PER_DAY + 2
     assert cluster.metric(0, "triune_mq_evicted_producer_states_total") > 0
     assert "raising NOSPACE" not in cluster.log("m0")

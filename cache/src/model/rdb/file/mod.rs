@@ -95,7 +95,7 @@ impl<R: BufRead> FileReader<R> {
         self.record().map_err(|cause| self.error(cause))
     }
 
-    /// Fails if the input has more after the last record. An append-only file can begin as a snapshot, and go on with
+    /// Fails if the input has more after the last record. An append-only file can begin as a snapshot, and continue with
     /// the later commands.
     pub(crate) fn finish(mut self) -> Result<(), FileError> {
         let mut rest = Vec::new();
